@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from etcdmeta.agent.agent import Agent
-    from etcdmeta.agent.authorization import Rules
     from etcdmeta.agent.config import AgentConfig
     from etcdmeta.agent.http.audiences import open_to
     from etcdmeta.agent.http.auth import get_user
     from etcdmeta.agent.limits import Limits
+    from etcdmeta.agent.rules import Rules
     from etcdmeta.agent.tls import ServerTls
     from etcdmeta.model.entities import StorageProblemKind
 
@@ -26,7 +26,7 @@ _MODULES = {
     "Agent": "agent",
     "AgentConfig": "config",
     "Limits": "limits",
-    "Rules": "authorization",
+    "Rules": "rules",
     "ServerTls": "tls",
     "StorageProblemKind": "agent",
     "get_user": "http.auth",

@@ -30,6 +30,7 @@ from aiohttp import web
 
 from etcdmeta.agent.authorization import CertificateAuthorizer
 from etcdmeta.agent.certificate_expiry import find_expiries, read_file
+from etcdmeta.agent.certificate_holders import CertificateHolders
 from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.agent.config import SERVICE_CLASSES, AgentConfig, parse_host_port, select_services
 from etcdmeta.agent.database_check import DatabaseMonitor, DatabaseState
@@ -50,6 +51,7 @@ from etcdmeta.agent.membership import NodeMembership, is_retryable
 from etcdmeta.agent.metrics import AgentMetrics
 from etcdmeta.agent.missing_services import NEEDED_SERVICES, MissingServices
 from etcdmeta.agent.node_problems import NodeProblems
+from etcdmeta.agent.node_tokens import NodeTokens
 from etcdmeta.agent.open_files import GRPC_PORT_PART, GRPC_PORT_PART_IN_NODE
 from etcdmeta.agent.other_etcd import OtherEtcdCheck
 from etcdmeta.agent.restores import report_restores
@@ -61,6 +63,7 @@ from etcdmeta.agent.sources import (
     load_sources,
     open_strategy,
     save_sources,
+    select_tokens,
 )
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.targets import ScrapeTargets
@@ -200,8 +203,9 @@ class Agent:
         self._certificates: ServerCertificates | None = None
         self._passwords = PasswordChecks(lambda: self.store, config.login_grace)
         self._metrics.registry.register(self._passwords.refusals)
-        self._trusts_loopback = config.tls is None
-        """Whether an HTTP port on loopback is open until there is an admin. With TLS, that would bypass the rules."""
+        self._tokens = NodeTokens(lambda: self.store, self._get_own_token) if config.requires_token else None
+        self._trusts_loopback = config.tls is None and not config.requires_token
+        """Whether an HTTP port on loopback is open until there is an admin. That would bypass rules and tokens."""
         self._influx_api = InfluxApi(
             lambda: self.store, self._info, self._passwords.refusals, config.data_url, self._database_tls
         )
@@ -395,8 +399,8 @@ class Agent:
             self._disk = None
         if config.insecure:
             log.warning(
-                "INSECURE: --insecure waives TLS: whoever reaches a port without it can read and change the cluster, "
-                "and the traffic can be intercepted"
+                "INSECURE: --insecure waives TLS and tokens: whoever reaches a port without TLS can read and change "
+                "the cluster, and the traffic can be intercepted"
             )
         if self._is_database_unchecked:
             log.warning(
@@ -473,6 +477,17 @@ class Agent:
             self._certificates = ServerCertificates(self.config.tls)
         return self._certificates
 
+    def _find_certificate_holders(self) -> CertificateHolders | None:
+        """For one port. None without mutual TLS."""
+        config = self.config
+        if not config.has_mutual_tls:
+            return None
+        return CertificateHolders(self._load_certificates(), config.rules, lambda: self.store, config.login_grace)
+
+    def _get_own_token(self) -> str:
+        """Empty without a node, and until the data directory is open."""
+        return "" if self._membership is None else self._membership.identity.token
+
     def _database_tls(self) -> ssl.SSLContext | None:
         """If ``data_url`` is the node's own port, and that has the agent's mutual TLS: the context for a client."""
         config = self.config
@@ -491,7 +506,7 @@ class Agent:
 
     def _make_authenticator(self, rules: PortRules) -> Authenticator:
         certificates = None if self.config.tls is None else self._load_certificates()
-        return Authenticator(self.config, lambda: self.store, self._passwords, certificates, rules)
+        return Authenticator(self.config, lambda: self.store, self._passwords, self._tokens, certificates, rules)
 
     def _http_routes(self, authenticator: Authenticator) -> list[web.AbstractRouteDef]:
         """Everything that the HTTP port serves."""
@@ -546,8 +561,9 @@ class Agent:
         if self._directory is None or self._membership is None:
             self._open_store()
             return
-        cluster_id = self._membership.identity.cluster_id
-        check = self._other_etcd = OtherEtcdCheck(self.config, self._directory, self._sources, cluster_id, self._times)
+        cluster_id, tokens = self._membership.identity.cluster_id, self._membership.tokens
+        check = OtherEtcdCheck(self.config, self._directory, self._sources, cluster_id, self._times, tokens)
+        self._other_etcd = check
         await run_in_thread(check.check_move)
         self._open_store()
         self.store.internal.tap(check.note_departures)
@@ -556,12 +572,14 @@ class Agent:
 
     def _open_store(self) -> None:
         config = self.config
+        tokens = select_tokens(config) if self._membership is None else self._membership.tokens
         strategy = open_strategy(
             config,
             self._sources,
             self._other_agents,
             lambda: self.address,
             self._node_identity,
+            tokens=tokens,
             members_file=None if self._directory is None else self._directory.members_file,
         )
         try:
@@ -582,6 +600,7 @@ class Agent:
             raise
         log.info("following %s", self._sources, extra=log_fields(cluster=config.cluster))
         store.internal.clock = self._clock
+        store.internal.tokens = tokens
         store.internal.find_agent = lambda node_id: self if node_id == self.node_id else None
         self._metrics.observe(store)
         self._info.store = store
@@ -609,7 +628,8 @@ class Agent:
                 self._info,
                 listen=config.listen,
                 limits=config.limits,
-                authorizer=CertificateAuthorizer(config.rules, config.tls),
+                authorizer=CertificateAuthorizer(config.rules, config.tls, self._find_certificate_holders()),
+                tokens=self._tokens,
                 certificates=self._certificates,
                 part_of_files=GRPC_PORT_PART_IN_NODE if has_shards else GRPC_PORT_PART,
             )
@@ -765,10 +785,10 @@ class Agent:
         return None
 
     def _certificate_expiries(self) -> dict[str, float]:
-        served = (None, None) if self._certificates is None else self._certificates.expiries()
-        times = *served, *find_expiries(read_file(self.config.cert), read_file(self.config.cacert))
-        settings = "tls-cert", "tls-client-ca", "cert", "cacert"
-        return {setting: end for setting, end in zip(settings, times, strict=True) if end is not None}
+        served = {} if self._certificates is None else self._certificates.expiries()
+        cert, cacert = find_expiries(read_file(self.config.cert), read_file(self.config.cacert))
+        ends = served | {"cert": cert, "cacert": cacert}
+        return {setting: end for setting, end in ends.items() if end is not None}
 
     def _on_database_state(self, state: DatabaseState) -> None:
         self._info.database = state

@@ -9,8 +9,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
 
-from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
+from etcdmeta.agent.authorization import CertificateAuthorizer
 from etcdmeta.agent.limits import Limits
+from etcdmeta.agent.rules import Rules
 from etcdmeta.agent.tls import ServerTls
 from etcdmeta.cache.config import DEFAULT_RECONNECT_DELAY, FollowerConfig
 from etcdmeta.commands.node import check_weight
@@ -81,9 +82,9 @@ class AgentConfig:
     tls: ServerTls | None = None
     """TLS of the agent's ports, and of a node's. `etcdmeta help access` says which ones need it."""
     insecure: bool = False
-    """Waives TLS for addresses other than loopback, at all ports. It never turns off a login."""
+    """Waives TLS for addresses other than loopback, and the token on loopback. It never turns off a login."""
     rules: Rules = field(default_factory=Rules)
-    """Which certificates may call which methods of the service."""
+    """The rights of certificates. One without a rule gets nothing, unless it is a node's or a user's."""
     user: str | None = None
     """Name of the etcd user."""
     password: str | None = field(default=None, repr=False)
@@ -112,6 +113,8 @@ class AgentConfig:
     so a weight that an operator has set stays. None: the node keeps its weight, and a new one has 1."""
     disk: Path | None = None
     """The directory with the database's shards. The agent reports how full its disk is. None: that is unknown."""
+    token_file: Path | None = None
+    """A member's token, for an agent that joins or delegates through agents that ask for one."""
 
     def __post_init__(self) -> None:
         self._check_sequences()
@@ -257,6 +260,16 @@ class AgentConfig:
     def has_mutual_tls(self) -> bool:
         """Whether clients must show a certificate."""
         return self.tls is not None and self.tls.client_ca is not None
+
+    @property
+    def has_credentials(self) -> bool:
+        """Whether the agent proves who it is to etcd or to other agents."""
+        return any(each is not None for each in (self.user, self.cert, self.token_file))
+
+    @property
+    def requires_token(self) -> bool:
+        """Whether local programs need a node's token. Otherwise they could act with the agent's credentials."""
+        return self.has_credentials and not (self.has_mutual_tls or self.insecure)
 
     @property
     def host_names(self) -> frozenset[str]:

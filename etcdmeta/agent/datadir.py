@@ -23,6 +23,7 @@ from etcdmeta.quoting import quote_path
 from etcdmeta.reading import MAX_SETTINGS_BYTES, read_file, read_json
 from etcdmeta.replication.gate_file import Floor, GateFile
 from etcdmeta.store.file_modes import access_of_strangers, is_own_group
+from etcdmeta.store.token_file import TOKEN_FILE, read_token
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -64,6 +65,7 @@ class DataDirectory:
         self.members_file = self.path / "members.json"
         self.starts_file = self.path / "starts.json"
         self.versions_file = self.path / "versions.json"
+        self.token_file = self.path / TOKEN_FILE
         self.grace_file = self.path / "grace"
         self.targets_file = self.path / "targets.json"
         try:
@@ -113,6 +115,16 @@ class DataDirectory:
         if _read_copy(self.identity_copy) != identity:
             self._save_or_warn(self.identity_copy, _encode_copy(identity))
 
+    def keep_token_file(self, identity: NodeIdentity) -> None:
+        """Saves the token for the programs beside the agent. The agent itself works without the file."""
+        with suppress(ConfigurationInvalid):
+            if read_token(self.token_file) == identity.token:
+                return
+        try:
+            replace_file(self.token_file, f"{identity.token}\n".encode())
+        except OSError as error:
+            log.warning("cannot write %s (%s): local programs lack the node's token", self.token_file, error.strerror)
+
     def _save_or_warn(self, path: Path, content: bytes) -> None:
         """For one of the two files with the identity, while the other one is intact."""
         try:
@@ -151,6 +163,11 @@ class NodeIdentity:
     cluster_id: int = 0
     cluster: str = ""
     """Name of the cluster."""
+
+    @property
+    def token(self) -> str:
+        """The secret as local programs send it. See `etcdmeta.agent.node_tokens`."""
+        return self.secret.hex()
 
     @property
     def secret_hash(self) -> bytes:

@@ -15,7 +15,7 @@ from etcdmeta.agent.found_cache import FoundCache
 from etcdmeta.agent.heartbeat import LEASE_EXPIRY_GRACE_SECONDS, MAX_TTL_SECONDS, lease_seconds
 from etcdmeta.agent.join import join_node
 from etcdmeta.agent.logs import log_fields
-from etcdmeta.agent.sources import connect_agents
+from etcdmeta.agent.sources import connect_agents, select_tokens
 from etcdmeta.commands.join import placeholder_host
 from etcdmeta.consensus.base import Strategy
 from etcdmeta.errors import (
@@ -98,6 +98,8 @@ class NodeMembership:
                 rule="local:// is a new cluster at each start",
                 remedy="use an empty directory; to restart a node, let it join another agent that has local://",
             )
+        directory.keep_token_file(self.identity)  # first, because the configuration may name it
+        self.tokens = select_tokens(config, self.identity.token)
         self._found_cache = None if self.identity.node_id else FoundCache.read(directory.cache_file, config.cluster)
 
     def is_up_to_date(self, snapshot: Snapshot) -> bool:
@@ -203,7 +205,7 @@ class NodeMembership:
         if store is not None:
             with self._noticing_elections(store.strategy, timeout):
                 return join_node(store, request, timeout=timeout)
-        agents = connect_agents(self._config, self._config.join)
+        agents = connect_agents(self._config, self._config.join, tokens=self.tokens)
         with closing(agents), self._noticing_elections(agents, timeout):
             response: pb.JoinResponse = agents.call("Join", request, deadline=time.monotonic() + timeout)
             return response

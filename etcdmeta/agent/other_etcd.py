@@ -45,6 +45,7 @@ class OtherEtcdCheck:
     """Call `check_move` before the store is opened, so that a refused node can return to its etcd unchanged.
 
     ``sources``: those with which the agent starts. ``cluster_id``: that of the node; 0 if it has not joined yet.
+    ``tokens``: see `connect_agents`.
     """
 
     def __init__(
@@ -54,8 +55,10 @@ class OtherEtcdCheck:
         sources: MetadataSources,
         cluster_id: int,
         times: AgentTimes,
+        tokens: tuple[str, ...] = (),
     ) -> None:
         self._config = config
+        self._connect = partial(connect_agents, config, tokens=tokens)
         self._directory = directory
         self._sources = sources
         self._cluster_id = cluster_id
@@ -203,14 +206,14 @@ class OtherEtcdCheck:
         """Leaves out the agents that have never answered, and those without a node. Blocks."""
         deadline = time.monotonic() + self._times.attempt
         for address in addresses:
-            with suppress(EtcdMetaError), closing(connect_agents(self._config, [address])) as agent:
+            with suppress(EtcdMetaError), closing(self._connect([address])) as agent:
                 status = agent.call("Status", pb.StatusRequest(), deadline=deadline, endpoint=agent.endpoints[0])
                 self._node_ids[address] = status.node_id
         node_ids = {self._node_ids.get(address, 0) for address in addresses}
         return tuple(sorted(node_ids - {0}))
 
     def _connect_agents(self, addresses: Iterable[str]) -> dict[str, Callable[[], Strategy]]:
-        return {address: partial(connect_agents, self._config, [address]) for address in addresses}
+        return {address: partial(self._connect, [address]) for address in addresses}
 
 
 def _has_absent_agent(snapshot: Snapshot) -> bool:

@@ -32,6 +32,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import RawWatchResponse, ReadResult, Transaction, TxnResult
 from etcdmeta.rpc.pb import agent_pb2 as pb
+from etcdmeta.store.token_file import read_token
 from etcdmeta.supervision import find_supervisor
 
 if TYPE_CHECKING:
@@ -78,16 +79,28 @@ def load_sources(path: Path) -> MetadataSources | None:
     return sources if sources.etcd or sources.agents else None
 
 
+def select_tokens(config: AgentConfig, own: str = "") -> tuple[str, ...]:
+    """The tokens that an agent sends to other agents. Raises `ConfigurationInvalid`.
+
+    Its ``own`` counts only once it has joined, and that of ``token_file`` only until its node is removed. An agent
+    without credentials sends none, because it asks its own clients for none, and would lend the token to them.
+    """
+    given = "" if config.token_file is None else read_token(config.token_file)
+    return tuple(dict.fromkeys(filter(None, (own, given)))) if config.has_credentials else ()
+
+
 def connect_agents(
     config: AgentConfig,
     addresses: Sequence[str],
     own_address: Callable[[], str] | None = None,
     node: Callable[[], pb.NodeIdentity] | None = None,
+    *,
+    tokens: Sequence[str] = (),
 ) -> AgentStrategy:
     """Creates a connection to other agents. Raises `InvalidAddress`, `ConfigurationInvalid`.
 
     ``own_address``: returns this agent's own address, or an empty string if it has none yet. ``node``: returns the
-    identity of its node, which it needs for leases and ephemeral keys.
+    identity of its node, which it needs for leases and ephemeral keys. ``tokens``: those of `select_tokens`.
 
     The TLS files ``cacert``, ``cert`` and ``key`` in the configuration are for connections to etcd if etcd's endpoints
     are configured, and otherwise for connections to agents. Without files for agents, the agent connects with its
@@ -98,7 +111,7 @@ def connect_agents(
     ca, cert, key = config.cacert, config.cert, config.key
     if config.tls is not None and config.tls.client_ca is not None and (config.endpoints or ca is None):
         ca, cert, key = str(config.tls.client_ca), str(config.tls.cert), str(config.tls.key)
-    return AgentStrategy(addresses, ca=ca, cert=cert, key=key, own_address=own_address, node=node)
+    return AgentStrategy(addresses, ca=ca, cert=cert, key=key, tokens=tokens, own_address=own_address, node=node)
 
 
 def connect_etcd(config: AgentConfig, endpoints: Sequence[str]) -> EtcdStrategy:
@@ -151,12 +164,13 @@ def open_strategy(
     own_address: Callable[[], str] | None = None,
     node: Callable[[], pb.NodeIdentity] | None = None,
     *,
+    tokens: Sequence[str] = (),
     members_file: Path | None = None,
 ) -> Strategy:
     """Creates the strategy for an agent's store.
 
     ``other_agents``: returns the agents to follow while etcd is unreachable. ``own_address``,
-    ``node``: see `connect_agents`. ``members_file``: see `follow_members`.
+    ``node``, ``tokens``: see `connect_agents`. ``members_file``: see `follow_members`.
     """
     if config.is_local:
         return LocalStrategy()
@@ -167,7 +181,7 @@ def open_strategy(
         return FallbackStrategy(
             etcd,
             other_agents,
-            lambda address: connect_agents(config, [address], own_address),
+            lambda address: connect_agents(config, [address], own_address, tokens=tokens),
             check_key=Keyspace(config.cluster).absolute(keys.GENERATION),
         )
     # The agents that answered the join may still know this one, from before its restart.
@@ -179,7 +193,7 @@ def open_strategy(
             rule="an agent without a connection to etcd needs another agent",
             remedy="add one with --join",
         )
-    return connect_agents(config, addresses, own_address, node)
+    return connect_agents(config, addresses, own_address, node, tokens=tokens)
 
 
 def can_use_etcd(config: AgentConfig, endpoints: Sequence[str], cluster_id: int, timeout: float) -> bool:
@@ -360,11 +374,14 @@ class FallbackStrategy:
             try:
                 deadline = time.monotonic() + PEER_STATUS_TIMEOUT_SECONDS
                 status = peer.call("Status", pb.StatusRequest(), deadline=deadline, endpoint=peer.endpoints[0])
-                if status.freshness.live and status.freshness.source == pb.Freshness.ETCD:
+                if not (status.freshness.live and status.freshness.source == pb.Freshness.ETCD):
+                    problems.append(f"{address} does not reach etcd either")
+                elif status.hides_secrets:  # The cache would lack them even after the return to etcd.
+                    problems.append(f"{address} does not take this agent's certificate for a node's; see --allow-join")
+                else:
                     self._use_peer(peer)
                     return peer
                 answers.append(status)
-                problems.append(f"{address} does not reach etcd either")
             except EtcdMetaError as error:
                 problems.append(describe_failure(address, error))
             peer.close()

@@ -11,20 +11,21 @@ import logging
 import ssl
 import stat
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import grpc
 
-from etcdmeta.agent.certificate_expiry import find_expiries, read_file
+from etcdmeta.agent.certificate_expiry import find_expiries
 from etcdmeta.consensus.channels import file_stamps
 from etcdmeta.consensus.tls_files import load_authority, load_certificate
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
-from etcdmeta.model.certificates import read_host_names
+from etcdmeta.model.certificates import list_certificates, read_host_names, read_signing
 from etcdmeta.quoting import quote_path
-from etcdmeta.reading import read_pem
 from etcdmeta.store.file_modes import KUBERNETES_REMEDY
 
 log = logging.getLogger("etcdmeta.agent")
@@ -38,26 +39,39 @@ class ServerTls:
     """Certificate, followed by the chain."""
     key: Path
     client_ca: Path | None = None
-    """Authority that signs clients' certificates. With it, every client must have a certificate. Without it, clients do
-    not show any."""
+    """The cluster's authority, which signs the certificates of nodes and of clients with a rule. With it, every client
+    must have a certificate. Without it, clients do not show any."""
+    user_ca: Path | None = None
+    """A second authority, whose certificates only name users of the cluster. etcd must not trust it."""
+
+    def __post_init__(self) -> None:
+        if self.user_ca is not None and self.client_ca is None:
+            raise ConfigurationInvalid(
+                "--tls-user-ca has no effect: the ports ask for no certificates",
+                value=str(self.user_ca),
+                rule="the users' authority is a second one, beside that of the nodes",
+                remedy="add --tls-client-ca",
+            )
 
     @classmethod
-    def from_settings(cls, cert: str | None, key: str | None, client_ca: str | None) -> ServerTls | None:
+    def from_settings(
+        cls, cert: str | None, key: str | None, client_ca: str | None, user_ca: str | None = None
+    ) -> ServerTls | None:
         """Returns None if no file is configured. Raises `ConfigurationInvalid` if a required one is missing."""
-        if cert is None and key is None and client_ca is None:
+        if cert is None and key is None and client_ca is None and user_ca is None:
             return None
         if cert is None or key is None:
             raise ConfigurationInvalid(
                 "incomplete TLS configuration of the agent",
-                value=cert or key or client_ca,
-                rule="TLS requires a certificate and its key, also with --tls-client-ca",
+                value=cert or key or client_ca or user_ca,
+                rule="TLS requires a certificate and its key, also with --tls-client-ca or --tls-user-ca",
                 remedy="use both --tls-cert and --tls-key",
             )
-        return cls(Path(cert), Path(key), None if client_ca is None else Path(client_ca))
+        return cls(Path(cert), Path(key), *(None if ca is None else Path(ca) for ca in (client_ca, user_ca)))
 
 
 class MutualTls(NamedTuple):
-    """Both ends of a connection on which each side shows the agent's certificate, and trusts its client authority."""
+    """Both ends of a connection between nodes. Only the server also trusts the users' authority."""
 
     server: ssl.SSLContext
     client: ssl.SSLContext
@@ -70,15 +84,24 @@ class ServerCertificates:
         """Raises `ConfigurationInvalid` if the files cannot be used."""
         self.tls = tls
         self._lock = threading.Lock()
-        self._stamps = file_stamps(tls.cert, tls.key, tls.client_ca)
+        self._stamps = self._read_stamps()
         self._own: set[bytes] = set()
+        self._cluster_issuers = frozenset[bytes]()
         self.host_names = frozenset[str]()
         """The DNS names of the current certificate, in lower case. They can have wildcards."""
         self._current = self._load()
 
-    def is_own(self, certificate: bytes) -> bool:
+    def is_own(self, der: bytes) -> bool:
         """Whether a certificate is the agent's. Earlier ones count, because clients may still use them."""
-        return _first_certificate(certificate) in self._own
+        return der in self._own
+
+    def is_of_cluster(self, der: bytes) -> bool:
+        """Whether a certificate that a handshake has accepted is of the cluster's authority, and not of the users'.
+
+        Neither gRPC nor `ssl` tells which authority has verified it. So this goes by the issuer's name, and takes an
+        unknown intermediate authority for the users'.
+        """
+        return self.tls.user_ca is None or _read_issuer(der) in self._cluster_issuers
 
     def credentials(self) -> Any:
         """Creates gRPC credentials for one port. Each port needs its own, because they remember what gRPC has got."""
@@ -106,8 +129,8 @@ class ServerCertificates:
         self.reload(only_changed=True)
         return self._mutual_tls
 
-    def expiries(self) -> tuple[float | None, float | None]:
-        """See `find_expiries`. They are those of the next handshake, also if the files have become unusable."""
+    def expiries(self) -> dict[str, float | None]:
+        """By setting; see `find_expiries`. They are those of the next handshake, even if the files are unusable now."""
         self.reload(only_changed=True)
         return self._expiries
 
@@ -115,7 +138,7 @@ class ServerCertificates:
         """Reads the files, even if they have not changed. Returns False if they cannot be used."""
         with self._lock:
             # From before the files are read, so that a change during the read is noticed later.
-            stamps = file_stamps(self.tls.cert, self.tls.key, self.tls.client_ca)
+            stamps = self._read_stamps()
             if only_changed and stamps == self._stamps:
                 return True
             self._stamps = stamps
@@ -127,47 +150,82 @@ class ServerCertificates:
             log.info("reloaded the certificate %s", self.tls.cert)
             return True
 
+    def _read_stamps(self) -> tuple[tuple[int, int], ...]:
+        return file_stamps(self.tls.cert, self.tls.key, self.tls.client_ca, self.tls.user_ca)
+
     def _load(self) -> Any:
+        """Returns gRPC's configuration object. OpenSSL loads the files first, because gRPC does not name a fault."""
+        tls = self.tls
         https, server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         server.verify_mode = ssl.CERT_REQUIRED
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        loaded = _load_certificates(self.tls, (https, server, client))
-        self._context, self._mutual_tls = https, MutualTls(server, client)
-        chain = read_pem(self.tls.cert)
-        self._own.add(_first_certificate(chain))
+        key, chain = _load_own_certificate(tls, (https, server, client))
+        of_cluster = _load_authority(tls.client_ca, "client authority", (server, client))
+        of_users = _load_authority(tls.user_ca, "users' authority", (server,))
+        own = list_certificates(chain)[0]
+        issuers = frozenset(read_signing(der).subject for der in list_certificates(of_cluster))
+        if tls.user_ca is not None:
+            _check_separation(tls, issuers, own, list_certificates(of_users))
+        self._context, self._mutual_tls, self._cluster_issuers = https, MutualTls(server, client), issuers
+        self._own.add(own)
         self.host_names = read_host_names(chain)
-        self._expiries = find_expiries(chain, read_file(self.tls.client_ca))
-        return loaded
+        self._expiries = dict(zip(("tls-cert", "tls-client-ca"), find_expiries(chain, of_cluster), strict=True))
+        self._expiries["tls-user-ca"] = find_expiries(chain, of_users)[1]
+        authorities = b"\n".join(filter(None, (of_cluster, of_users)))
+        return grpc.ssl_server_certificate_configuration([(key, chain)], authorities or None)
 
 
-def _first_certificate(pem: bytes) -> bytes:
-    """Returns the first certificate in a PEM file as base64 without white space."""
-    return b"".join(pem.partition(b"-----BEGIN CERTIFICATE-----")[2].partition(b"-----END")[0].split())
+@lru_cache(4096)
+def _read_issuer(der: bytes) -> bytes:
+    return read_signing(der).issuer
 
 
-def _load_certificates(tls: ServerTls, contexts: Sequence[ssl.SSLContext]) -> Any:
-    """Loads the files into the contexts, and returns them as gRPC's configuration object.
+def _check_separation(tls: ServerTls, cluster_issuers: frozenset[bytes], own: bytes, of_users: list[bytes]) -> None:
+    """Raises `ConfigurationInvalid` unless `ServerCertificates.is_of_cluster` can tell the two authorities apart."""
+    if any(cluster_issuers.intersection(read_signing(der)) for der in of_users):
+        raise ConfigurationInvalid(
+            f"the users' authority {tls.user_ca} is not separate from {tls.client_ca}",
+            value=str(tls.user_ca),
+            rule="it has another name, and is not signed by the cluster's authority, whose certificates etcd trusts",
+            remedy="create an authority of its own, as `etcdmeta help production` shows",
+        )
+    if _read_issuer(own) not in cluster_issuers:
+        raise ConfigurationInvalid(
+            f"the issuer of the certificate {tls.cert} is not in {tls.client_ca}",
+            value=str(tls.cert),
+            rule="with --tls-user-ca, a certificate can be a node's only if its own issuer is in --tls-client-ca",
+            remedy="use a certificate of the cluster's authority; add its intermediate authorities to that file",
+        )
 
-    Loads them with OpenSSL first, because gRPC does not report what is wrong with a file.
-    """
-    what = f"the certificate {tls.cert} with the key {tls.key}"
-    pair = authority = None
+
+@contextmanager
+def _naming_faults(what: str) -> Iterator[None]:
     try:
-        mode = tls.key.stat().st_mode
-        for context in contexts:
-            pair = load_certificate(context, tls.cert, tls.key)
-        if tls.client_ca is not None:
-            what = f"the client authority {tls.client_ca}"
-            for context in contexts:
-                authority = load_authority(context, tls.client_ca)
+        yield
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or error
         raise ConfigurationInvalid(
             f"cannot use {what}: {reason}",
             value=what,
-            rule="--tls-cert, --tls-key and --tls-client-ca are readable PEM files, and the key "
-            "belongs to the certificate",
+            rule="the --tls-… options name readable PEM files, and the key belongs to the certificate",
         ) from error
+
+
+def _load_authority(path: Path | None, name: str, contexts: Sequence[ssl.SSLContext]) -> bytes:
+    """Loads the file into the contexts, and returns its content."""
+    pem = b""
+    if path is not None:
+        with _naming_faults(f"the {name} {path}"):
+            for context in contexts:
+                pem = load_authority(context, path)
+    return pem
+
+
+def _load_own_certificate(tls: ServerTls, contexts: Sequence[ssl.SSLContext]) -> tuple[bytes, bytes]:
+    """Loads the files into the contexts, and returns the key and the chain."""
+    with _naming_faults(f"the certificate {tls.cert} with the key {tls.key}"):
+        mode = tls.key.stat().st_mode
+        pair, *_ = [load_certificate(context, tls.cert, tls.key) for context in contexts]
     if mode & (stat.S_IROTH | stat.S_IWOTH):
         raise ConfigurationInvalid(
             f"all users of this machine can read or write the key {tls.key}",
@@ -175,4 +233,4 @@ def _load_certificates(tls: ServerTls, contexts: Sequence[ssl.SSLContext]) -> An
             rule="only the agent's user and group may have access to a private key",
             remedy=f"chmod 600 {quote_path(tls.key)}; {KUBERNETES_REMEDY}",
         )
-    return grpc.ssl_server_certificate_configuration([pair], authority)
+    return pair

@@ -199,6 +199,7 @@ def read_source(path: Path, cluster: str) -> RecoverySource:
             for key, value, modified, created in list_records(snapshot)
         ]
         state = SavedState.of_records(records, is_complete=False)
+        warning = "; ".join(filter(None, (warning, _warn_of_hidden_secrets(path, snapshot))))
     if state is None:
         raise unusable
     if name != cluster:
@@ -209,6 +210,14 @@ def read_source(path: Path, cluster: str) -> RecoverySource:
             remedy="check --cluster, or leave the file out",
         )
     return RecoverySource(str(path), state, state.generation, warning=warning, agents=agents)
+
+
+def _warn_of_hidden_secrets(path: Path, snapshot: Snapshot) -> str:
+    """For the cache file of a client that may only read at its agents. A real destination has only ASCII."""
+    policies = (policy for database in snapshot.databases() for policy in database.policies())
+    if all(url.isascii() for policy in policies for each in policy.subscriptions() for url in each.destinations):
+        return ""
+    return f"{path} lacks the tokens of subscriptions: leave it out, or create these subscriptions again afterwards"
 
 
 def ask_agents(

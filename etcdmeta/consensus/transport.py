@@ -118,8 +118,8 @@ class Transport(ABC):
         """The methods of the service on a gRPC channel."""
 
     @abstractmethod
-    def metadata(self, method: str) -> Metadata:
-        """The metadata of a call."""
+    def metadata(self, method: str, endpoint: str) -> Metadata:
+        """The metadata of a call to one server."""
 
     @abstractmethod
     def to_exception(self, error: grpc.RpcError, endpoint: str, *, repeatable: bool) -> Exception:
@@ -162,7 +162,7 @@ class Transport(ABC):
         call = getattr(channel.stub, method)
         try:
             with starting_call(channel.channel):
-                return call(request, timeout=min(timeout, MAX_CALL_TIMEOUT), metadata=self.metadata(method))
+                return call(request, timeout=min(timeout, MAX_CALL_TIMEOUT), metadata=self.metadata(method, endpoint))
         except ValueError as error:  # raised by gRPC if the channel is closed
             self.check_usable()
             raise Unavailable(f"the channel to {endpoint} was closed", value=endpoint) from error

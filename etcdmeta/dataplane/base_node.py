@@ -14,7 +14,7 @@ from etcdmeta.agent.agent import Agent
 from etcdmeta.agent.config import DEFAULT_SERVICES, AgentConfig, parse_host_port
 from etcdmeta.agent.disk_monitor import WatchedDisk
 from etcdmeta.agent.http.auth import PortRules
-from etcdmeta.agent.http.client_certificates import ClientCertificates, check_own_certificate
+from etcdmeta.agent.http.client_certificates import check_own_certificate
 from etcdmeta.agent.jobs import Job
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.copies.context import JobContext, SearchedShards
@@ -163,16 +163,15 @@ class BaseNode(Agent):
 
     async def _open_port(self) -> ServerCertificates | None:
         """Returns the certificates, if the nodes use mutual TLS."""
-        config, certificates, of_clients = self.config, None, None
+        config, certificates = self.config, None
         host, port = parse_host_port(config.host)
         if config.listens_on_all_addresses:
             host, _ = parse_host_port(config.listen)
         if config.has_mutual_tls:
             certificates = self._load_certificates()
             check_own_certificate(certificates.mutual_tls(), config.host, config.rules)
-            of_clients = ClientCertificates(certificates, config.rules, lambda: self.store)
-        # Without TLS, the requests between nodes offer all points anyway, also with --insecure.
-        rules = PortRules("admins", is_open_without_admin=of_clients is None, client_certificates=of_clients)
+        # As long as the requests between nodes need no proof, they offer all points anyway, also with --insecure.
+        rules = PortRules("admins", certificates is None, self._find_certificate_holders())
         server = self._make_port(certificates, self._make_authenticator(rules).admit)
         await server.start(host, port)
         self._parts.push_async_callback(server.stop)

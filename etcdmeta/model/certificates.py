@@ -1,4 +1,4 @@
-"""Reads when, and for which hosts, X.509 certificates are valid. `ssl` tells that only of peers and authorities."""
+"""Reads the validity, hosts and issuer of X.509 certificates. `ssl` tells these only of peers and authorities."""
 
 from __future__ import annotations
 
@@ -23,15 +23,31 @@ class Validity(NamedTuple):
     not_after: int
 
 
+class Signing(NamedTuple):
+    """The distinguished names of a certificate and of its authority, as they are encoded. Only compare them."""
+
+    subject: bytes
+    issuer: bytes
+
+
+def list_certificates(pem: bytes) -> list[bytes]:
+    """The certificates of a PEM file that TLS has accepted, as DER."""
+    return [base64.b64decode(text) for text in _CERTIFICATE.findall(pem)]
+
+
+def read_signing(der: bytes) -> Signing:
+    """For a certificate that TLS has accepted."""
+    _algorithm, issuer, _validity, subject, *_ = _list_signed_parts(der)
+    return Signing(subject, issuer)
+
+
 def read_validities(pem: bytes) -> list[Validity]:
     """One for each certificate of a PEM file, in its order. Damaged ones are left out."""
     found = []
     for text in _CERTIFICATE.findall(pem):
         with suppress(ValueError, IndexError):
-            content = base64.b64decode(text)
-            for position in (0, 0, 2):  # the certificate, its signed part, and there after algorithm and issuer
-                content = [value for tag, value in _split_der(content) if tag == _SEQUENCE][position]
-            not_before, not_after = (_parse_time(*element) for element in _split_der(content))
+            _algorithm, _issuer, validity, *_ = _list_signed_parts(base64.b64decode(text))
+            not_before, not_after = (_parse_time(*element) for element in _split_der(validity))
             found.append(Validity(not_before, not_after))
     return found
 
@@ -48,6 +64,13 @@ def read_host_names(pem: bytes) -> frozenset[str]:
                 names = _split_der(dict(_split_der(value))[_SEQUENCE])
                 return frozenset(name.decode().lower() for found, name in names if found == _DNS_NAME)
     return frozenset()
+
+
+def _list_signed_parts(der: bytes) -> list[bytes]:
+    parts = [der]
+    for _ in ("the certificate", "its signed part", "the parts of that"):
+        parts = [value for tag, value in _split_der(parts[0]) if tag == _SEQUENCE]
+    return parts
 
 
 def _split_der(data: bytes) -> Iterator[tuple[int, bytes]]:

@@ -565,7 +565,7 @@ class DatabaseNode(BaseNode):
         store, node_id = self.store, self.node_id
         await run_in_thread(self._open_digests, gate, shards)
         guarded = GuardedShards(gate, shards, self._times)
-        peers = Peers(node_id, guarded, certificates)
+        peers = Peers(node_id, guarded, certificates, self._get_own_token())
         self._parts.push_async_callback(peers.close)
         transfer = RowTransfer(store, node_id, shards, peers, self._times, gate.has_missed_a_start)
         start_serving = partial(self._start_serving_rows, gate, shards, guarded, peers)

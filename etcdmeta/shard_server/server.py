@@ -163,7 +163,7 @@ class ShardServer(BaseNode):
         self, gate: Gate, storage: EngineCalls, certificates: ServerCertificates | None
     ) -> EngineParts:
         owner = GuardedEngine(gate, self._engine, storage, self._times)
-        peers = EntryPeers(owner, certificates)
+        peers = EntryPeers(owner, certificates, self._get_own_token())
         self._parts.push_async_callback(peers.close)
 
         async def start_serving(calls: LoopCalls) -> _Serving:

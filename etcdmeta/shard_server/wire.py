@@ -114,8 +114,8 @@ class EntryPeers(PeerClient):
 
     WRITING_PATHS = (WRITE_PATH,)
 
-    def __init__(self, own: GuardedEngine, certificates: ServerCertificates | None) -> None:
-        super().__init__(certificates)
+    def __init__(self, own: GuardedEngine, certificates: ServerCertificates | None, token: str = "") -> None:
+        super().__init__(certificates, token)
         self._own = own
 
     async def write(self, to: Destination, entries: Sequence[Entry], on_progress: OnProgress) -> None:

@@ -47,6 +47,7 @@ class AsyncMethods:
         cacert: str | None = None,
         cert: str | None = None,
         key: str | None = None,
+        token_file: str | Path | None = None,
         actor: str | None = None,
         max_age: float | None = None,
         cache_file: str | Path | None = None,
@@ -63,10 +64,11 @@ class AsyncMethods:
         - ``local://``: a new cluster in this process, without etcd.
 
         ``cluster``: name of the cluster; one etcd can hold several. ``timeout``: default for all calls, in seconds.
-        ``user``, ``password``: of etcd. ``cacert``, ``cert``, ``key``: PEM files. ``actor``: the author that the
-        history names. ``max_age``: `snapshot` raises `TooStale` if the local copy is older, in seconds. ``cache_file``:
-        keeps the metadata on disk, so that the store can open while etcd is unreachable. ``wait`` False: return at
-        once; `freshness` shows the state, and calls with a ``timeout`` wait for the first snapshot.
+        ``user``, ``password``: of etcd. ``cacert``, ``cert``, ``key``: PEM files. ``token_file``: a node's token, for
+        agents on loopback that ask for one. ``actor``: the author that the history names. ``max_age``: `snapshot`
+        raises `TooStale` if the local copy is older, in seconds. ``cache_file``: keeps the metadata on disk, so that
+        the store can open while etcd is unreachable. ``wait`` False: return at once; `freshness` shows the state, and
+        calls with a ``timeout`` wait for the first snapshot.
 
         ``sync``: follow etcd's member list, so that members can be replaced; False uses only ``endpoints``.
         ``reconnect_delay``: the longest pause between two attempts to reach etcd or an agent again, in seconds.

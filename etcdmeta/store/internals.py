@@ -50,6 +50,8 @@ class StoreInternals:
     """The real time, for all that works with this store. An agent sets one that other nodes can correct."""
     find_agent: Callable[[int], ProblemReports | None] = _find_no_agent
     """Returns the agent of the node with this id, if this is its store. A gate reports a missing disk to it."""
+    tokens: tuple[str, ...] = field(default=(), repr=False)
+    """The nodes' tokens for all that works with this store and asks an agent itself."""
 
     def deadline(self, timeout: float | None) -> float:
         """The time in ``timeout`` seconds, or in the store's default timeout, on the clock ``time.monotonic()``."""

@@ -126,16 +126,10 @@ class Logins:
         A current cache is not enough, because it has no passwords. So the time also runs while the ledger cannot be
         read for a commit that may have changed this one.
         """
-        cache_age = age = self._store.freshness().age
         with self._lock:
             unread = next((each for each in self._unread if each.generation > known.generation), None)
-        if unread is not None:
-            age = max(age, time.monotonic() - unread.after_time)
-        if self._grace is not None:
-            return age <= self._grace
-        if age - cache_age > _GRACE_ALONE_SECONDS or age > _GRACE_IN_OUTAGE_SECONDS:
-            return False  # An outage does not renew a login that had ended before it.
-        return age <= _GRACE_ALONE_SECONDS or self._store.internal.find_outage_age() <= _GRACE_ALONE_SECONDS
+        doubt_age = 0.0 if unread is None else time.monotonic() - unread.after_time
+        return is_within_grace(self._store, self._grace, doubt_age)
 
     def _login_now(self, password: str) -> _Login:
         snapshot = self._store.snapshot()
@@ -255,6 +249,20 @@ class Logins:
 def _is_node_report(operations: list[str], kinds: set[keys.RecordKind]) -> bool:
     """Whether a commit has one operation, which has changed only a node's own records. That sets no password."""
     return len(operations) == 1 and bool(kinds) and kinds <= _NODE_REPORTS
+
+
+def is_within_grace(store: MetaStore, grace: float | None, doubt_age: float = 0.0) -> bool:
+    """Whether a user of the store's snapshot keeps access although etcd cannot confirm that. See `Logins`.
+
+    ``doubt_age``: the seconds since a change that may have ended the access, and that the snapshot does not show.
+    """
+    cache_age = store.freshness().age
+    age = max(cache_age, doubt_age)
+    if grace is not None:
+        return age <= grace
+    if age - cache_age > _GRACE_ALONE_SECONDS or age > _GRACE_IN_OUTAGE_SECONDS:
+        return False  # An outage does not renew a login that had ended before it.
+    return age <= _GRACE_ALONE_SECONDS or store.internal.find_outage_age() <= _GRACE_ALONE_SECONDS
 
 
 def check_grace(seconds: float | None) -> float | None:

@@ -77,6 +77,7 @@ from etcdmeta.store.ownership_stream import OwnershipStream
 from etcdmeta.store.passwords import is_valid_text
 from etcdmeta.store.preparation import before_commit
 from etcdmeta.store.record_methods import RecordMethods
+from etcdmeta.store.token_file import read_token
 from etcdmeta.threads import Threads
 
 if TYPE_CHECKING:
@@ -136,6 +137,7 @@ class MetaStore(CommandMethods, RecordMethods):
         cacert: str | None = None,
         cert: str | None = None,
         key: str | None = None,
+        token_file: str | Path | None = None,
         actor: str | None = None,
         max_age: float | None = None,
         cache_file: str | Path | None = None,
@@ -152,10 +154,11 @@ class MetaStore(CommandMethods, RecordMethods):
         - ``local://``: a new cluster in this process, without etcd.
 
         ``cluster``: name of the cluster; one etcd can hold several. ``timeout``: default for all calls, in seconds.
-        ``user``, ``password``: of etcd. ``cacert``, ``cert``, ``key``: PEM files. ``actor``: the author that the
-        history names. ``max_age``: `snapshot` raises `TooStale` if the local copy is older, in seconds. ``cache_file``:
-        keeps the metadata on disk, so that the store can open while etcd is unreachable. ``wait`` False: return at
-        once; `freshness` shows the state, and calls with a ``timeout`` wait for the first snapshot.
+        ``user``, ``password``: of etcd. ``cacert``, ``cert``, ``key``: PEM files. ``token_file``: a node's token, for
+        agents on loopback that ask for one. ``actor``: the author that the history names. ``max_age``: `snapshot`
+        raises `TooStale` if the local copy is older, in seconds. ``cache_file``: keeps the metadata on disk, so that
+        the store can open while etcd is unreachable. ``wait`` False: return at once; `freshness` shows the state, and
+        calls with a ``timeout`` wait for the first snapshot.
 
         ``sync``: follow etcd's member list, so that members can be replaced; False uses only ``endpoints``.
         ``reconnect_delay``: the longest pause between two attempts to reach etcd or an agent again, in seconds.
@@ -163,7 +166,10 @@ class MetaStore(CommandMethods, RecordMethods):
         Raises `InvalidAddress`, `InvalidName`, `Unavailable`, `AccessRefused`, `SchemaTooNew`, `ClusterDestroyed`.
         """
         follower = FollowerConfig(reconnect_delay=reconnect_delay)
-        strategy = open_strategy(endpoints, user=user, password=password, cacert=cacert, cert=cert, key=key, sync=sync)
+        tokens = () if token_file is None else (read_token(token_file),)
+        strategy = open_strategy(
+            endpoints, user=user, password=password, cacert=cacert, cert=cert, key=key, tokens=tokens, sync=sync
+        )
         try:
             store = cls(
                 strategy,
@@ -177,6 +183,7 @@ class MetaStore(CommandMethods, RecordMethods):
         except BaseException:
             strategy.close()
             raise
+        store.internal.tokens = tokens
         try:
             if wait:
                 store._wait_usable(timeout)
@@ -666,6 +673,7 @@ def open_strategy(
     cacert: str | None = None,
     cert: str | None = None,
     key: str | None = None,
+    tokens: tuple[str, ...] = (),
     sync: bool = True,
 ) -> Strategy:
     """Connect to etcd, to agents, or to a new cluster in this process. For the arguments see `MetaStore.open`.
@@ -683,11 +691,11 @@ def open_strategy(
                 "an etcd user cannot be used for a connection to agents",
                 value=user,
                 rule="agents identify callers by their certificate, and sign in to etcd themselves",
-                remedy="leave out user and password; give --cert and --key if the agents require them",
+                remedy="leave out user and password; the agents may require --cert and --key, or --token-file",
             )
         from etcdmeta.consensus.agent import AgentStrategy  # noqa: PLC0415 - imports gRPC, which takes long
 
-        return AgentStrategy(text, ca=cacert, cert=cert, key=key)
+        return AgentStrategy(text, ca=cacert, cert=cert, key=key, tokens=tokens)
     from etcdmeta.consensus.etcd import EtcdStrategy  # noqa: PLC0415 - as above
 
     etcd = EtcdStrategy(text, user=user, password=password, ca=cacert, cert=cert, key=key)

@@ -107,7 +107,7 @@ def test_an_agent_does_not_follow_itself() -> None:
     sources = MetadataSources((), ("127.0.0.1:8188", "h2:8188"))
     strategy = open_strategy(config, sources, tuple, lambda: "127.0.0.1:8188")
     assert strategy.endpoints == ("h2:8188",)
-    assert strategy._transport.metadata("Read") == (("etcdmeta-via", "127.0.0.1:8188"),)  # type: ignore[attr-defined]
+    assert strategy._transport.metadata("Read", strategy.endpoints[0]) == (("etcdmeta-via", "127.0.0.1:8188"),)
     strategy.close()
     with pytest.raises(ConfigurationInvalid, match="no other agent"):
         open_strategy(config, MetadataSources((), ("127.0.0.1:8188",)), tuple)

@@ -13,17 +13,24 @@ from typing import NamedTuple
 
 from aiohttp import web
 
+from etcdmeta.agent.certificate_holders import CertificateHolders
 from etcdmeta.agent.config import AgentConfig
 from etcdmeta.agent.http.audiences import ROUTE_HAS_NO_RULE, Audience, find_rule
 from etcdmeta.agent.http.auth_refusals import AuthRefusals
-from etcdmeta.agent.http.client_certificates import ClientCertificates
+from etcdmeta.agent.http.client_certificates import (
+    explain_refused_client,
+    explain_refused_node,
+    get_certificate,
+    has_right,
+)
 from etcdmeta.agent.http.cluster_state import explain_refused_agent, require_created_cluster
 from etcdmeta.agent.http.passwords import PasswordChecks, has_credentials
 from etcdmeta.agent.http.reads import get_read_database
 from etcdmeta.agent.http.web_pages import is_from_browser, refuse_other_sites, refuse_unknown_host
 from etcdmeta.agent.http.write_v2 import get_write_parameters
+from etcdmeta.agent.node_tokens import TOKEN_RULE, CacheRefresh, NodeTokens, TokenHolder, list_tokens
 from etcdmeta.agent.tls import ServerCertificates
-from etcdmeta.errors import AccessRefused, DatabaseNotFound, InvalidInput, PermissionDenied
+from etcdmeta.errors import AccessRefused, DatabaseNotFound, InvalidInput, PermissionDenied, StaleRoute, Unauthenticated
 from etcdmeta.model.entities import User
 from etcdmeta.model.names import is_loopback
 from etcdmeta.model.states import Privilege
@@ -39,7 +46,8 @@ class PortRules(NamedTuple):
     default_audience: Audience
     """For a route without `open_to`."""
     is_open_without_admin: bool
-    client_certificates: ClientCertificates | None = None
+    """Even so, it closes once the nodes need a token."""
+    holders: CertificateHolders | None = None
     """For a port with mutual TLS."""
 
 
@@ -51,15 +59,21 @@ class Authenticator:
         config: AgentConfig,
         store: Callable[[], MetaStore],
         passwords: PasswordChecks,
+        tokens: NodeTokens | None,
         certificates: ServerCertificates | None,
         port: PortRules,
     ) -> None:
-        """``store`` returns the agent's store, or raises `Unavailable` while the agent starts."""
+        """``store`` returns the agent's store, or raises `Unavailable` while the agent starts.
+
+        ``tokens``: if local programs need one.
+        """
         self._config = config
         self._host_names = config.host_names
         self._store = store
         self._passwords = passwords
         self._refusals = passwords.refusals
+        self._tokens = tokens
+        self._refresh = CacheRefresh(store)
         self._certificates = certificates
         self._port = port
 
@@ -73,7 +87,7 @@ class Authenticator:
         if audience == "everybody":
             return
         if audience == "nodes":
-            self._admit_node(request)
+            await self._admit_node(request)
             return
         user = await self.authenticate(request, admin=audience == "admins")
         if user is None:
@@ -94,39 +108,54 @@ class Authenticator:
         Raises `Unauthenticated`, `PermissionDenied`, `TooManyRequests` and `Unavailable`, which the port turns into
         responses. The messages are InfluxDB's where it has one.
         """
-        try:
-            needs_login = self._needs_login(request)
-        except PermissionDenied as error:
-            self._refusals.note_not_allowed(request, error)
-            raise
-        if not needs_login:
-            return None
-        user = await self._passwords.sign_in(request)
-        if admin and not user.admin:
+        with self._counting_not_allowed(request):
+            user = await self._identify(request)
+        if admin and user is not None and not user.admin:
             self._refusals.note_missing_privilege(request, user)
             raise PermissionDenied(
                 f"{user.name} is not authorized to see this, requires admin privilege", value=user.name
             )
         return user
 
-    def _needs_login(self, request: web.Request) -> bool:
-        """Whether the client must sign in. Raises `PermissionDenied` if no password would help."""
+    async def _identify(self, request: web.Request) -> User | None:
+        """Tries the certificate, then a token, then the password. Raises `PermissionDenied` if none can help."""
         refuse_other_sites(request)
-        if (certificates := self._port.client_certificates) is not None:
-            if certificates.has_right(request):
-                return False
+        if (holders := self._port.holders) is not None:
+            certificate = get_certificate(request)
+            if has_right(holders, certificate, request):
+                return None
+            require_created_cluster(self._store().latest())
+            if (user := holders.find_user(certificate)) is not None:
+                return user
             if not has_credentials(request):
-                raise certificates.explain_refusal(request, is_for_nodes=False)
+                raise explain_refused_client(holders, certificate, request)
         self._require_private_connection(request)
+        if self._tokens is not None and (tokens := _list_tokens(request)):
+            try:
+                await self._tokens.require(tokens)
+            except Unauthenticated:
+                self._refusals.note_wrong_token(request)
+                raise
+            return None
         if self._passwords.has_had_admin():
-            return True
-        if self._port.is_open_without_admin:
-            return False
+            return await self._passwords.sign_in(request)
+        if self._port.is_open_without_admin and not (self._tokens is not None and self._tokens.do_nodes_send_them()):
+            return None
         raise PermissionDenied(
             "error authorizing query: create admin user first",
-            rule="the first admin cannot be created over HTTP",
+            rule="the first admin cannot be created over HTTP"
+            if self._tokens is None
+            else "this agent has credentials, so a client needs a login or a node's token, also on loopback",
             remedy="`etcdmeta user create admin --admin`",
         )
+
+    @contextmanager
+    def _counting_not_allowed(self, request: web.Request) -> Iterator[None]:
+        try:
+            yield
+        except PermissionDenied as error:
+            self._refusals.note_not_allowed(request, error)
+            raise
 
     def _require_private_connection(self, request: web.Request) -> None:
         if not (request.secure or self._config.insecure or _is_on_this_machine(request.remote or "")):
@@ -135,20 +164,42 @@ class Authenticator:
                 remedy="use https" if self._config.tls else "start it with --tls-cert and --tls-key, or --insecure",
             )
 
-    def _admit_node(self, request: web.Request) -> None:
+    async def _admit_node(self, request: web.Request) -> None:
         """Checks a request between nodes, which has no login.
 
         Without mutual TLS, the port is on loopback, or ``--insecure`` was given.
         """
-        certificates = self._port.client_certificates
-        if is_from_browser(request):
-            refusal = PermissionDenied("a browser cannot use the requests between nodes")
-        elif certificates is not None and not certificates.is_of_node(request):
-            refusal = certificates.explain_refusal(request, is_for_nodes=True)
-        else:
+        with self._counting_not_allowed(request):
+            if is_from_browser(request):
+                raise PermissionDenied("a browser cannot use the requests between nodes")
+            if self._port.holders is not None:
+                await self._require_certificate_of_node(request, self._port.holders)
+            elif self._tokens is not None and self._tokens.do_nodes_send_them():
+                _require_token_of_node(await self._tokens.identify(_list_tokens(request)))
+
+    async def _require_certificate_of_node(self, request: web.Request, holders: CertificateHolders) -> None:
+        certificate = get_certificate(request)
+        if holders.is_node(certificate):
             return
-        self._refusals.note_not_allowed(request, refusal)
-        raise refusal
+        if holders.is_of_cluster(certificate) and not holders.rules.join:
+            await self._refresh.run()
+        if not holders.is_node(certificate):
+            raise explain_refused_node(holders, certificate, request)
+
+
+def _list_tokens(request: web.Request) -> list[str]:
+    return list_tokens(request.headers.getall("Authorization", ()))
+
+
+def _require_token_of_node(holder: TokenHolder) -> None:
+    if holder is TokenHolder.REMOVED_NODE:  # After any other error, its last writes would mark this node.
+        raise StaleRoute("the sender was removed from the cluster")
+    if holder is TokenHolder.STRANGER:
+        raise PermissionDenied(
+            "a request between nodes lacks the token of a node",
+            rule=TOKEN_RULE,
+            remedy="send it as `Authorization: Bearer …`; see `etcdmeta help access`",
+        )
 
 
 # --- For handlers: the user who has signed in

@@ -74,6 +74,9 @@ class AuthRefusals(Collector):
         refusal = _Refusal(None, "its user is unknown") if user is None else _Refusal(user.name, "wrong password")
         self._note(request, Reason.WRONG_CREDENTIALS, refusal)
 
+    def note_wrong_token(self, request: web.Request) -> None:
+        self._note(request, Reason.WRONG_CREDENTIALS, _Refusal(None, "its token is not that of a member"))
+
     def note_missing_privilege(self, request: web.Request, user: User) -> None:
         self._note(request, Reason.NO_PRIVILEGE, _Refusal(user.name, "the user lacks the privilege"))
 

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
-from etcdmeta.agent.authorization import ANY_NAME, matches
+from etcdmeta.agent.rules import ANY_NAME, matches
 from etcdmeta.errors import PermissionDenied
 
 _REMEMBERED_HOSTS = 32

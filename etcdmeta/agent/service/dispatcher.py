@@ -26,14 +26,17 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from google.rpc import code_pb2, error_details_pb2, status_pb2
 
-from etcdmeta.agent.authorization import CertificateAuthorizer, client_name
+from etcdmeta.agent.authorization import Access, CertificateAuthorizer, client_name
 from etcdmeta.agent.limits import Limits
+from etcdmeta.agent.node_tokens import NodeTokens, list_tokens
+from etcdmeta.agent.service.hidden_secrets import hide_secrets
 from etcdmeta.agent.service.watchcache import WatchCache
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.commands.join import JoinNode
 from etcdmeta.commands.node import AddNode
 from etcdmeta.consensus.base import Ambiguous, Compacted, DelegatingStrategy, FutureRevision
 from etcdmeta.errors import (
+    AccessRefused,
     DeadlineInvalid,
     EtcdMetaError,
     LimitReached,
@@ -96,10 +99,10 @@ class Call:
 
     dispatcher: Dispatcher
     context: grpc.aio.ServicerContext
+    method: str
     client: str
     """Identifies the client: see `etcdmeta.agent.authorization.client_name`."""
-    caller: str
-    """Name in the client's certificate; empty without a certificate."""
+    access: Access
     deadline: float
     """Monotonic seconds; infinite if the client has set no deadline."""
     via: tuple[str, ...]
@@ -111,7 +114,7 @@ class Call:
 
         A caller can claim to be "x via y" itself, so only the part after the last " via " is reliable.
         """
-        return f" via {self.dispatcher.info.name}" + (f", {self.caller}" if self.caller else "")
+        return f" via {self.dispatcher.info.name}" + (f", {self.access.name}" if self.access.name else "")
 
     def deadline_within(self, seconds: float = math.inf) -> float:
         """Time by which the method must finish, in monotonic seconds: the caller's deadline less a margin for the
@@ -146,7 +149,14 @@ class Call:
         return await self.run_in_thread(run)
 
     def write(self, message: bytes) -> Awaitable[None]:
-        """Sends a message. Waits until gRPC has accepted it, which can take as long as the client does not read."""
+        """Sends a message. Waits until gRPC has accepted it, which can take as long as the client does not read.
+
+        Raises an error if the client of a stream has lost its access.
+        """
+        if self.access.confirm is not None:
+            self.access.confirm()
+        if not self.access.sees_secrets:
+            message = hide_secrets(self.method, message)
         # Returns gRPC's awaitable as it is: another coroutine would cost too much at tens of thousands of calls a
         # second.
         self.dispatcher.info.bytes_sent += len(message)
@@ -184,10 +194,11 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
         watch_cache: WatchCache,
         info: AgentInfo,
         authorizer: CertificateAuthorizer,
+        tokens: NodeTokens | None,
         limits: Limits,
     ) -> None:
         """``methods``: by their names in the schema, for example ``Fetch``. ``standard_methods``: by their paths, for
-        example ``/grpc.health.v1.Health/Check``."""
+        example ``/grpc.health.v1.Health/Check``. ``tokens``: if clients need one."""
         self._methods = methods
         self._standard_methods = standard_methods
         self._store = store
@@ -195,6 +206,7 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
         self.info = info
         self.limits = limits
         self._authorizer = authorizer
+        self._tokens = tokens
         self._threads = Threads("request", self.limits.max_requests, are_kept=True)
         self._log_throttle = LogThrottle()
 
@@ -262,13 +274,14 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
                         rule=f"it serves {', '.join(SERVICE_NAMES)}, gRPC's health service and reflection",
                         remedy="upgrade the agent or the client; `etcdmeta agent status` shows the agent's version",
                     )
-                caller = self._authorizer.check(name, context)
+                access = await self._admit(name, context)
                 self._watch_cache.check_open()
                 via = self._check_via(context)
                 request = await self._receive(name, context)
                 if name == "Execute" and adds_node(request):
                     self._authorizer.check("Join", context)
-                call = Call(self, context, client, caller, _check_deadline(name, request, context, self.limits), via)
+                deadline = _check_deadline(name, request, context, self.limits)
+                call = Call(self, context, name, client, access, deadline, via)
                 try:
                     response = await method(call, request)
                 except ReaderStalled as stalled:
@@ -289,6 +302,14 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
                 raise asyncio.CancelledError from error  # the client is gone
             is_known = name in self._methods or name in self._standard_methods
             await self._abort(context, error, name if is_known else "an unknown method", client, request)
+
+    async def _admit(self, name: str, context: grpc.aio.ServicerContext) -> Access:
+        access = self._authorizer.check(name, context)
+        if self._tokens is not None:  # There are no certificates then, so only the token can end the access.
+            values = (value for key, value in context.invocation_metadata() or () if key == "authorization")
+            access = access._replace(confirm=await self._tokens.require(list_tokens(values)))
+        # An admin who drops itself must still learn the outcome.
+        return access if access.confirm is None or name in _STREAMING_METHODS else access._replace(confirm=None)
 
     def _check_via(self, context: grpc.aio.ServicerContext) -> tuple[str, ...]:
         """Returns the agents that forwarded the call. Raises `Unavailable` for a circle or too many agents."""
@@ -445,7 +466,7 @@ def _operation_id(request: Any) -> str:
 
 # --- Errors.
 
-_REPETITIVE_ERRORS = (Unavailable, LimitReached, TimeoutError)
+_REPETITIVE_ERRORS = (Unavailable, LimitReached, TimeoutError, AccessRefused)
 """Errors that all callers get for as long as a problem lasts. The log has only some of them (`LogThrottle`)."""
 _GRPC_CODES = {code.value[0]: code for code in grpc.StatusCode}
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
+from etcdmeta.agent.authorization import find_certificate
 from etcdmeta.agent.heartbeat import MAX_TTL_SECONDS, check_not_removed, lease_seconds
 from etcdmeta.agent.join import check_secret
 from etcdmeta.agent.service.dispatcher import Call
@@ -43,8 +44,8 @@ MAX_VALUE_BYTES = 4096
 
 def is_own_process(call: Call, certificates: ServerCertificates | None) -> bool:
     """Whether the caller may act for the agent's node: it has the agent's certificate, or clients have none."""
-    certificate = next(iter(call.context.auth_context().get("x509_pem_cert", ())), None)
-    return certificate is None or (certificates is not None and certificates.is_own(certificate))
+    certificate = find_certificate(call.context)
+    return certificate is None or (certificates is not None and certificates.is_own(certificate.der))
 
 
 class NodeKeys:

@@ -11,9 +11,11 @@ import grpc
 from grpc_health.v1 import health, health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
+from etcdmeta.agent.authorization import CertificateAuthorizer
 from etcdmeta.agent.limits import Limits
+from etcdmeta.agent.node_tokens import NodeTokens
 from etcdmeta.agent.open_files import GRPC_PORT_PART, count_files
+from etcdmeta.agent.rules import Rules
 from etcdmeta.agent.service.calls import UnaryMethods
 from etcdmeta.agent.service.dispatcher import SERVICE_NAMES, Dispatcher, Method, StandardMethod, decode_request, receive
 from etcdmeta.agent.service.node_keys import NodeKeys
@@ -42,6 +44,7 @@ class AgentServer:
         *,
         listen: str,
         authorizer: CertificateAuthorizer | None = None,
+        tokens: NodeTokens | None = None,
         certificates: ServerCertificates | None = None,
         limits: Limits | None = None,
         part_of_files: float = GRPC_PORT_PART,
@@ -50,6 +53,7 @@ class AgentServer:
 
         - ``listen``: ``host:port``; port 0 selects a free port.
         - ``authorizer``: without one, every client may do everything.
+        - ``tokens``: with them, a client also needs a node's token.
         - ``certificates``: without them, the port uses plaintext.
         - ``part_of_files``: how much of the process's limit of open files the connections may use.
         """
@@ -92,7 +96,7 @@ class AgentServer:
         }
         authorizer = authorizer or CertificateAuthorizer(Rules(), None)
         standard_methods = StandardServices(cache, limits).methods()
-        self._dispatcher = Dispatcher(methods, standard_methods, store, cache, info, authorizer, limits)
+        self._dispatcher = Dispatcher(methods, standard_methods, store, cache, info, authorizer, tokens, limits)
         self._server: grpc.aio.Server | None = None
 
     async def start(self) -> int:

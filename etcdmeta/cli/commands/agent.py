@@ -157,21 +157,24 @@ class AgentOptions:
     tls_key: Annotated[str | None, typer.Option(metavar="FILE", help="Private key of the certificate (PEM).")] = None
     tls_client_ca: Annotated[
         str | None,
-        typer.Option(metavar="FILE", help="CA certificate that callers' certificates must be signed by (PEM)."),
+        typer.Option(metavar="FILE", help="The cluster's CA certificate, for nodes and for callers with a rule (PEM)."),
+    ] = None
+    tls_user_ca: Annotated[
+        str | None,
+        typer.Option(metavar="FILE", help="A second CA certificate, for callers that are users of the cluster (PEM)."),
     ] = None
     insecure: Annotated[
         bool,
         typer.Option(
             "--insecure",
-            help="Allow other addresses than loopback without TLS. Everybody who reaches the ports can then read and "
-            "change the metadata and the points, and everybody on the network path can read the traffic.",
+            help="Allow other addresses than loopback without TLS, and ask for no token. Everybody who reaches the "
+            "ports can then read and change the metadata and the points, and everybody on the network path can read "
+            "the traffic.",
         ),
     ] = False
     allow_read: Annotated[
         _OptionalList,
-        typer.Option(
-            metavar="PATTERN", help="Names in certificates that may read.  [default: every accepted certificate]"
-        ),
+        typer.Option(metavar="PATTERN", help="Names in certificates that may read everything.  [default: none]"),
     ] = None
     allow_execute: Annotated[
         _OptionalList,
@@ -250,7 +253,7 @@ def configure_agent(session: CliSession, options: AgentOptions) -> AgentConfig:
         login_grace=_parse_login_grace(options.login_grace) if options.login_grace else None,
         database_check=options.database_check,
         delegate=options.delegate,
-        tls=ServerTls.from_settings(options.tls_cert, options.tls_key, options.tls_client_ca),
+        tls=ServerTls.from_settings(options.tls_cert, options.tls_key, options.tls_client_ca, options.tls_user_ca),
         insecure=options.insecure,
         rules=Rules.parse(
             read=options.allow_read or (), execute=options.allow_execute or (), join=options.allow_join or ()

@@ -58,7 +58,8 @@ _SETTING_SPECS = (
 )
 
 _AGENT_SPECS = (
-    *(_SettingSpec(name, is_path=True) for name in ("data-dir", "disk", "tls-cert", "tls-key", "tls-client-ca")),
+    *(_SettingSpec(name, is_path=True) for name in ("data-dir", "disk")),
+    *(_SettingSpec(name, is_path=True) for name in ("tls-cert", "tls-key", "tls-client-ca", "tls-user-ca")),
     *(_SettingSpec(name) for name in ("host", "listen", "advertise", "ttl", "max-age", "metrics", "services")),
     _SettingSpec("reconnect-delay"),
     _SettingSpec("data-url"),

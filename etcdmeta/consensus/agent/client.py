@@ -22,7 +22,7 @@ from etcdmeta.errors import Defect, Unavailable
 from etcdmeta.rpc.pb import agent_pb2 as pb
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from google.protobuf.message import Message
 
@@ -42,7 +42,7 @@ class AgentStrategy(Strategy):
     change. If one is given, all agents use TLS. ``own_address``: if this process is an agent itself, returns its
     address, or an empty string while it has none; agents use it to refuse calls that go in a circle
     (`etcdmeta.rpc.forwarding`). ``node``: if this process is a node's agent, returns the node's identity, without which
-    it gets no leases.
+    it gets no leases. ``tokens``: of nodes. Only agents on loopback get them, because no others ask for one.
 
     Raises `InvalidAddress`, `ConfigurationInvalid`.
     """
@@ -54,11 +54,12 @@ class AgentStrategy(Strategy):
         ca: str | None = None,
         cert: str | None = None,
         key: str | None = None,
+        tokens: Sequence[str] = (),
         own_address: Callable[[], str] | None = None,
         node: Callable[[], pb.NodeIdentity] | None = None,
     ) -> None:
         parsed = parse_agents(endpoints, secure=any((ca, cert, key)))
-        self._transport = AgentTransport(parsed, ClientTls(ca, cert, key), own_address)
+        self._transport = AgentTransport(parsed, ClientTls(ca, cert, key), own_address, tokens)
         self._node = node
         self._is_agent = own_address is not None
 

@@ -64,24 +64,31 @@ class AgentTransport(Transport):
     Agents may use other agents as their source. A call that an agent forwards is only tried once per agent, because the
     original caller repeats it.
 
-    ``own_address``: see `AgentStrategy`.
+    ``own_address``, ``tokens``: see `AgentStrategy`.
     """
 
     service, server = "the agents", "agent"
     remedy = "see `etcdmeta agent status`"
 
     def __init__(
-        self, endpoints: Sequence[Endpoint], tls: ClientTls, own_address: Callable[[], str] | None = None
+        self,
+        endpoints: Sequence[Endpoint],
+        tls: ClientTls,
+        own_address: Callable[[], str] | None = None,
+        tokens: Sequence[str] = (),
     ) -> None:
         super().__init__({endpoint.target: endpoint for endpoint in endpoints}, tls)
         self._own_address = own_address
+        proof = tuple(("authorization", f"Bearer {token}") for token in tokens)
+        self._proofs = {endpoint.target: proof for endpoint in endpoints if endpoint.is_loopback}
 
     def make_stub(self, channel: Any) -> Any:
         return MetadataStub(channel)  # type: ignore[no-untyped-call]
 
-    def metadata(self, method: str) -> Metadata:  # noqa: ARG002 - the same for all methods
-        """Names the agents that have forwarded the call."""
-        return via_metadata("" if self._own_address is None else self._own_address())
+    def metadata(self, method: str, endpoint: str) -> Metadata:  # noqa: ARG002 - the same for all methods
+        """Has the tokens, and names the agents that have forwarded the call."""
+        via = via_metadata("" if self._own_address is None else self._own_address())
+        return *self._proofs.get(endpoint, ()), *via
 
     def to_exception(self, error: grpc.RpcError, endpoint: str, *, repeatable: bool) -> Exception:
         return call_error(error, endpoint, repeatable=repeatable)

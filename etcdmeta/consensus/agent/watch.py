@@ -39,4 +39,4 @@ class AgentWatchStream(GrpcWatchStream):
                 yield from decoder.decode(message)
 
     def _open(self, stub: Any) -> Any:
-        return stub.Watch(self._request, metadata=self._transport.metadata("Watch"))
+        return stub.Watch(self._request, metadata=self._transport.metadata("Watch", self.endpoint))

@@ -85,7 +85,7 @@ class EtcdTransport(Transport):
             watch=partial(_open_stream, rpc.WatchStub(channel).Watch),
         )
 
-    def metadata(self, method: str) -> Metadata:
+    def metadata(self, method: str, endpoint: str) -> Metadata:  # noqa: ARG002 - the same for all members
         token = (("token", self.tokens.token),) if self.tokens.token else ()
         return token if method in _METHODS_WITHOUT_LEADER else (*token, HAS_LEADER)
 

@@ -87,4 +87,4 @@ class EtcdWatchStream(GrpcWatchStream):
                 self._etcd.tokens.doubt(self._etcd.tokens.token, self._etcd.endpoints)
 
     def _open(self, stub: Any) -> Any:
-        return stub.watch(self._request, metadata=self._transport.metadata("watch"))
+        return stub.watch(self._request, metadata=self._transport.metadata("watch", self.endpoint))

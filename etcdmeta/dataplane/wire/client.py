@@ -6,6 +6,7 @@ import ssl
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, suppress
+from functools import lru_cache
 from http import HTTPStatus
 from typing import ClassVar, NamedTuple, TypeVar
 
@@ -30,6 +31,7 @@ from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.dataplane.wire import encoding
 from etcdmeta.dataplane.write_queue import Items, Reports, WriteQueue
 from etcdmeta.errors import EtcdMetaError, PointsRefused, ShardUnavailable
+from etcdmeta.model.names import is_loopback
 from etcdmeta.model.outages import Silence, note_silence
 from etcdmeta.replication import Destination, remote_error
 
@@ -53,16 +55,21 @@ class SentRequest(NamedTuple):
 
 
 class PeerClient(ABC):
-    """Sends HTTP requests to other nodes, and notes who leaves them unanswered. ``certificates``: for mutual TLS."""
+    """Sends HTTP requests to other nodes, and notes who leaves them unanswered.
+
+    ``certificates``: for mutual TLS. Without them, nodes on loopback get this node's ``token``. They get it even if
+    this node asks for none, so that nodes can get etcd's credentials one after the other.
+    """
 
     ACCEPT: ClassVar[str] = "*/*"
     WRITING_PATHS: ClassVar[tuple[str, ...]]
     """An owner may refuse these for now, or report progress. Pass their responses to `await_result`."""
 
-    def __init__(self, certificates: ServerCertificates | None) -> None:
+    def __init__(self, certificates: ServerCertificates | None, token: str = "") -> None:
         self.unanswered_since: dict[int, float] = {}
         """By node id, the time of the first request since that node's last answer."""
         self._certificates = certificates
+        self._proof = {"Authorization": f"Bearer {token}"} if token and certificates is None else {}
         connector = TCPConnector(limit=0, resolver=Resolver())
         self._session = ClientSession(connector=connector, timeout=_SILENCE, cookie_jar=DummyCookieJar())
 
@@ -74,7 +81,7 @@ class PeerClient(ABC):
         url, tls = self._address(host, encoding.PROBE_PATH)
         self.unanswered_since.setdefault(node_id, clock.monotonic())
         try:
-            async with self._session.get(url, ssl=tls, allow_redirects=False) as response:
+            async with self._session.get(url, headers=self._prove(host), ssl=tls, allow_redirects=False) as response:
                 return self._note_answer(node_id, response)
         except (ClientError, OSError) as error:
             return explain_client_error(error, uses_tls=self._certificates is not None).cause
@@ -84,6 +91,9 @@ class PeerClient(ABC):
         if self._certificates is None:
             return f"http://{host}{path}", True
         return f"https://{host}{path}", self._certificates.mutual_tls().client
+
+    def _prove(self, host: str) -> dict[str, str]:
+        return self._proof if _is_on_this_machine(host) else {}
 
     def _note_answer(self, node_id: int, response: ClientResponse) -> str:
         """Returns why this answer does not show that the node can be reached, or ""."""
@@ -109,7 +119,7 @@ class PeerClient(ABC):
     ) -> AsyncIterator[ClientResponse]:
         """Raises what `remote_error` returns, also in the block. With ``on_progress``, it has no timeout."""
         url, tls = self._address(to.host, f"{path}?ticket={to.ticket}{query}")
-        headers = {"Accept": self.ACCEPT}
+        headers = {"Accept": self.ACCEPT, **self._prove(to.host)}
         if body is not None:
             headers["Content-Type"] = body_type
         good_statuses = {HTTPStatus.OK, HTTPStatus.NO_CONTENT}
@@ -145,6 +155,11 @@ class PeerClient(ABC):
 
     def _explain_hang_up(self, sent: SentRequest) -> None:  # noqa: B027 - it is optional
         """May raise another error if the node has closed the connection without an answer."""
+
+
+@lru_cache(4096)
+def _is_on_this_machine(address: str) -> bool:
+    return is_loopback(address.rpartition(":")[0].strip("[]"))
 
 
 async def read_error(to: Destination, response: ClientResponse) -> EtcdMetaError:

@@ -93,8 +93,8 @@ class NodeClient(PeerClient):
     ACCEPT = f"{encoding.COLUMNS_TYPE}, */*"
     WRITING_PATHS = (encoding.WRITE_PATH, encoding.ADD_TOMBSTONES_PATH)
 
-    def __init__(self, certificates: ServerCertificates | None, known: KnownPeers) -> None:
-        super().__init__(certificates)
+    def __init__(self, certificates: ServerCertificates | None, known: KnownPeers, token: str = "") -> None:
+        super().__init__(certificates, token)
         self.known = known
 
     def ask(self, owner: Destination, path: str, query: str = "", body: bytes | None = None) -> Answering:

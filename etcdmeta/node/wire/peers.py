@@ -47,14 +47,17 @@ class _Download(NamedTuple):
 class Peers:
     """Reaches other nodes over the wire, and this node directly. Belongs to one event loop.
 
-    Whichever node is asked, the methods raise only what `remote_error` returns. ``certificates``: for mutual TLS.
+    Whichever node is asked, the methods raise only what `remote_error` returns. `PeerClient` describes the last two
+    arguments.
     """
 
-    def __init__(self, node_id: int, own: GuardedShards, certificates: ServerCertificates | None) -> None:
+    def __init__(
+        self, node_id: int, own: GuardedShards, certificates: ServerCertificates | None, token: str = ""
+    ) -> None:
         self._node_id = node_id
         self._own = own
         self.known = KnownPeers(node_id)
-        self.client = NodeClient(certificates, self.known)
+        self.client = NodeClient(certificates, self.known, token)
         self.deletions = DeletionPeers(node_id, own, self.client)
         self.files = FilePeers(self.client)
         self._paused_reads = PausedReads(count_files(PAUSED_READS_PART))

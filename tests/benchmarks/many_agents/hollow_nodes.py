@@ -261,7 +261,7 @@ class _HollowNode:
 
     @property
     def metadata(self) -> Sequence[tuple[str, str]]:
-        return self._strategy._transport.metadata("range")
+        return self._strategy._transport.metadata("range", self._strategy.endpoints[0])
 
     def send_read(self, method: str, request: bytes) -> None:
         if (connection := self.connection) is not None:
