@@ -39,7 +39,7 @@ from etcdmeta.quoting import quote_word
 
 _EPILOG = """
 The node takes the options and the configuration file of `etcdmeta agent run`, including --endpoints, --cluster, --user,
---cacert, --cert, --key and --config. These differ:
+--cacert, --cert, --key, --token-file and --config. These differ:
 
 \b
   --data-dir  has the folders agent and shards

@@ -29,6 +29,9 @@ COMMAND_NAMES = (
 )  # fmt: skip
 _CLUSTER_FLAGS = ("config", "context", "endpoints", "cluster")
 _TLS_FLAGS = ("cacert", "cert", "key")
+OWN_TOKEN_FILE = "own_token_file"
+"""Among the flags of an agent. Only its own user can read that file, so only commands that need a token name it."""
+_COMMANDS_THAT_ASK_AGENTS = (["agent", "status"], ["cluster", "recover"], ["restore"])
 _CREDENTIALS = re.compile(r"(^|,|//)(?:(?!//)[^,])*@")
 _WORD = re.compile(r"""(?:'[^']*'|"[^"]*"|\S)+""")
 _COMMAND = re.compile(
@@ -68,15 +71,22 @@ def without_password(name: str, value: str) -> str:
     return value.partition(":")[0] if name == "user" else value
 
 
+def _asks_agents(words: list[str], flags: Mapping[str, Any]) -> bool:
+    has_agents = any(word.startswith(("agent://", "agents://")) for word in (*words, flags.get("endpoints") or ""))
+    return has_agents or any(words[: len(command)] == command for command in _COMMANDS_THAT_ASK_AGENTS)
+
+
 def _select_flags(words: list[str], flags: Mapping[str, Any]) -> list[str]:
     """Return the flags and values that a command with the arguments ``words`` lacks."""
-    names: tuple[str, ...] = (*_CLUSTER_FLAGS, "user", *_TLS_FLAGS)
+    names: tuple[str, ...] = (*_CLUSTER_FLAGS, "user", *_TLS_FLAGS, "token-file")
     if words[0] in ("help", "completion") or "--help" in words:
         names = ()
     elif any(word.startswith("agent://") for word in words):  # agents do not take etcd's credentials
-        names = _CLUSTER_FLAGS
+        names = (*_CLUSTER_FLAGS, "token-file")
     elif any(word.startswith("agents://") for word in words):
-        names = (*_CLUSTER_FLAGS, *_TLS_FLAGS)
+        names = (*_CLUSTER_FLAGS, *_TLS_FLAGS, "token-file")
+    own_token = flags.get(OWN_TOKEN_FILE) if _asks_agents(words, flags) else None
+    flags = {**flags, "token-file": flags.get("token_file") or own_token}
     # A value with line breaks is not a name or a path. It may be a private key that was given instead of its file.
     missing = [name for name in names if flags.get(name) and "\n" not in flags[name] and f"--{name}" not in words]
     added = [word for name in missing for word in (f"--{name}", without_password(name, flags[name]))]

@@ -21,17 +21,19 @@ def read_agent_statuses(
     ca: str | None = None,
     cert: str | None = None,
     key: str | None = None,
+    tokens: Sequence[str] = (),
 ) -> dict[str, pb.StatusResponse | EtcdMetaError]:
     """Ask agents for their status, all at once. Returns, by address, the status or the error of each agent.
 
     ``timeout``: in seconds, for each agent. ``ca``, ``cert``, ``key``: PEM files; if any is given, TLS is used.
+    ``tokens``: of nodes, for agents that ask for one.
     """
 
     def read_status(address: str) -> pb.StatusResponse | EtcdMetaError:
         from etcdmeta.consensus.agent import AgentStrategy  # noqa: PLC0415 - imports gRPC, which takes long
 
         try:
-            strategy = AgentStrategy(address, ca=ca, cert=cert, key=key)
+            strategy = AgentStrategy(address, ca=ca, cert=cert, key=key, tokens=tokens)
         except EtcdMetaError as error:
             return error
         try:

@@ -35,7 +35,8 @@ Other machines can --join only an agent that listens for them; see `etcdmeta hel
 
 All options that take a value can also be set in the table [agent] of the configuration file, without the
 leading hyphens. --user, --cacert, --cert and --key are for connections to etcd. Connections to other agents use the
-same certificates, unless --tls-client-ca is set: then they use those of this agent.
+same certificates, unless --tls-client-ca is set: then they use those of this agent. --token-file has a member's token,
+for agents of --join that ask for one.
 
 SIGTERM and Ctrl-C stop the agent with exit code 0. SIGHUP reloads the certificates. The exit code is 4 if the node was
 removed from the cluster, or if another process is running as the same node. Logs go to stderr: -q logs only warnings,
@@ -224,6 +225,7 @@ def configure_agent(session: CliSession, options: AgentOptions) -> AgentConfig:
     from etcdmeta.model.labels import parse_labels
 
     settings = session.settings
+    token_file = settings.get("token-file")  # It may be the agent's own, which does not exist before the start.
     endpoints, agents = _parse_sources(session, options.join or ())
     has_tls_files = settings.get("cacert") or settings.get("cert") or options.tls_client_ca
     if settings.endpoints.startswith("agents://") and not has_tls_files:
@@ -263,6 +265,7 @@ def configure_agent(session: CliSession, options: AgentOptions) -> AgentConfig:
         cacert=settings.get("cacert"),
         cert=settings.get("cert"),
         key=settings.get("key"),
+        token_file=None if token_file is None else Path(token_file),
         timeout=settings.timeout or CONNECT_SECONDS,
         sync=settings.sync,
         reconnect_delay=parse_seconds(options.reconnect_delay or "1s", "--reconnect-delay"),

@@ -160,7 +160,12 @@ def _ask_agents(
 ) -> Mapping[str, pb.StatusResponse | EtcdMetaError]:
     """``given``: the targets that the user has typed. Raises `ConfigurationInvalid`, `InvalidInput`."""
     from etcdmeta.store.agent_status import MAX_CONCURRENT_CALLS, read_agent_statuses
+    from etcdmeta.store.token_file import read_token
 
+    if session.has_store:  # It has read the file, and a pipe answers only once.
+        tokens = session.store().internal.tokens
+    else:
+        tokens = (read_token(file),) if (file := session.settings.get("token-file")) else ()
     remaining = max(1.0, session.remaining_seconds(CONNECT_SECONDS))  # waiting for etcd may have used it up
     # Agents that hang are waited for in several rounds, which share a long --timeout.
     rounds = max(1, math.ceil(len(targets) / MAX_CONCURRENT_CALLS))
@@ -172,6 +177,7 @@ def _ask_agents(
             ca=session.settings.get("cacert"),
             cert=session.settings.get("cert"),
             key=session.settings.get("key"),
+            tokens=tokens,
         )
     for address, answer in answers.items():
         # An invalid address in a node's record is not the caller's mistake, so the table shows it.

@@ -352,6 +352,7 @@ global_options.__signature__ = inspect.Signature([  # type: ignore[attr-defined]
     _global_option("--cacert", "CA certificate (PEM).", metavar="FILE"),
     _global_option("--cert", "Client certificate (PEM).", metavar="FILE"),
     _global_option("--key", "Private key of the client certificate (PEM).", metavar="FILE"),
+    _global_option("--token-file", "File with a node's token, for agents that ask for one.", metavar="FILE"),
     _global_option("--config", "Configuration file with settings and contexts.", metavar="FILE"),
     _global_option("--context", "Context of the configuration file to use.", metavar="NAME"),
     _global_option("--timeout", "Time limit for the whole command, such as 30s or 10m.", metavar="DURATION"),

@@ -101,7 +101,8 @@ def report_error(session: CliSession, error: BaseException, *, code: int | None 
             if isinstance(error, errors.OutcomeUnknown):
                 facts["operation"] = error.operation_id
             if isinstance(error, _CONNECTION_ERRORS):
-                facts["tried"] = session.settings.describe("endpoints", "cluster", "user", "cacert", "cert")
+                names = "endpoints", "cluster", "user", "cacert", "cert", "token-file"
+                facts["tried"] = session.settings.describe(*names)
             _print_error(session, error.message, {**facts, "remedy": error.remedy}, code)
         case KeyboardInterrupt():
             _print_error(session, "interrupted", {"reason": "INTERRUPTED"}, code)

@@ -71,7 +71,14 @@ class KnownAgents:
         endpoints = ("agents://" if cacert or cert else "agent://") + ",".join(self.addresses)
         try:
             store = MetaStore.open(
-                endpoints, cluster=settings.cluster, timeout=timeout, cacert=cacert, cert=cert, key=key, wait=False
+                endpoints,
+                cluster=settings.cluster,
+                timeout=timeout,
+                cacert=cacert,
+                cert=cert,
+                key=key,
+                token_file=settings.get("token-file"),
+                wait=False,
             )
             wait_for_agent_data(store, timeout)
         except EtcdMetaError as error:

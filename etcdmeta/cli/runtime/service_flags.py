@@ -12,12 +12,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from etcdmeta.cli.runtime.settings import CliSettings, Setting
+from etcdmeta.report.printed_commands import OWN_TOKEN_FILE
 
 if TYPE_CHECKING:
     from etcdmeta.agent import AgentConfig
 
-_TLS_FILES = ("cacert", "cert", "key")
-_PATHS = ("config", *_TLS_FILES)
+_CREDENTIAL_FILES = ("cacert", "cert", "key", "token-file")
+_PATHS = ("config", *_CREDENTIAL_FILES)
 
 
 def select_service_flags(config: AgentConfig, settings: CliSettings, environ: Mapping[str, str]) -> dict[str, Any]:
@@ -25,10 +26,15 @@ def select_service_flags(config: AgentConfig, settings: CliSettings, environ: Ma
 
     If only the service can use its credentials, the flags have none, so that the operator's own settings supply them.
     """
+    from etcdmeta.store.token_file import TOKEN_FILE  # `etcdmeta agent --help` does not wait for the store
+
     location = _select_location(config, settings)
-    if _has_private_password(settings, environ) or _has_private_certificates(settings, environ):
+    if _has_private_password(settings, environ) or _has_private_files(settings, environ):
         return location
-    return _select_credentials(settings) | location
+    flags = _select_credentials(settings) | location
+    if config.requires_token and config.token_file is None and config.data_dir is not None:
+        flags[OWN_TOKEN_FILE] = os.path.abspath(config.data_dir / TOKEN_FILE)
+    return flags
 
 
 def _select_location(config: AgentConfig, settings: CliSettings) -> dict[str, Any]:
@@ -51,21 +57,21 @@ def _has_private_password(settings: CliSettings, environ: Mapping[str, str]) -> 
     return settings.user is not None and not is_from_file
 
 
-def _has_private_certificates(settings: CliSettings, environ: Mapping[str, str]) -> bool:
-    """Whether the service's certificates are copies that systemd deletes when the service ends."""
+def _has_private_files(settings: CliSettings, environ: Mapping[str, str]) -> bool:
+    """Whether the service's certificates or token are copies that systemd deletes when the service ends."""
     directory = environ.get("CREDENTIALS_DIRECTORY")
     if not directory:
         return False
-    files = filter(None, map(settings.get, _TLS_FILES))
+    files = filter(None, map(settings.get, _CREDENTIAL_FILES))
     return any(Path(file).is_relative_to(directory) for file in files)
 
 
 def _select_credentials(settings: CliSettings) -> dict[str, str]:
     """The configuration file, and the settings that override it."""
     file = settings.file
-    candidates = [file.path, file.context, *(settings[name] for name in ("user", *_TLS_FILES))]
+    candidates = [file.path, file.context, *(settings[name] for name in ("user", *_CREDENTIAL_FILES))]
     return {
-        setting.name: os.path.abspath(setting.value) if setting.name in _PATHS else setting.value
+        setting.name.replace("-", "_"): os.path.abspath(setting.value) if setting.name in _PATHS else setting.value
         for setting in candidates
         if setting.value and setting.value != os.devnull and not _is_from_file(setting, settings)
     }

@@ -229,7 +229,7 @@ class CliSession:
         # A user from the file or the environment is meant for etcd, and must not stand in the way of asking an agent.
         user = None if settings.uses_agents and not self.flags.get("user") else settings.user
         password = None if user is None else self.read_etcd_password()
-        self.trace(f"trying {settings.describe('endpoints', 'cluster', 'user', 'cacert', 'cert', 'key')}")
+        self.trace(f"trying {settings.describe('endpoints', 'cluster', 'user', 'cacert', 'cert', 'key', 'token-file')}")
         if password is not None:
             self.trace(f"password from {password[0]}")
         self._show_log()
@@ -252,6 +252,7 @@ class CliSession:
                     cacert=settings.get("cacert"),
                     cert=settings.get("cert"),
                     key=settings.get("key"),
+                    token_file=settings.get("token-file"),
                     wait=wait and not accepts_old_data,
                     sync=sync and settings.sync,
                 )

@@ -52,6 +52,7 @@ _SETTING_SPECS = (
     _SettingSpec("cacert", etcdctl=True, is_path=True),
     _SettingSpec("cert", etcdctl=True, is_path=True),
     _SettingSpec("key", etcdctl=True, is_path=True),
+    _SettingSpec("token-file", is_path=True),
     _SettingSpec("timeout"),
     _SettingSpec("output", default="table", choices=OUTPUT_FORMATS),
     _SettingSpec("log-format", default="text", choices=LOG_FORMATS),
