@@ -125,10 +125,10 @@ def _require_member(holder: TokenHolder, tokens: Sequence[str]) -> None:
     if holder is TokenHolder.REMOVED_NODE:
         problem = "the token belongs to a node that was removed"
     else:
-        problem = "the token belongs to no node of this cluster" if tokens else "this agent requires a node's token"
+        problem = "this agent requires the token of a member of its cluster" + (", and got another" if tokens else "")
     raise Unauthenticated(
         problem,
         rule=f"{TOKEN_RULE}; a client sends that only to localhost and loopback addresses",
-        remedy=f"name the file {TOKEN_FILE} of an agent's data directory in --token-file, or in token_file in Python; "
+        remedy=f"name the file {TOKEN_FILE} of a member's data directory in --token-file, or in token_file in Python; "
         "see `etcdmeta help access`",
     )

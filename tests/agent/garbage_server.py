@@ -29,7 +29,7 @@ def main(directory: str | None = None) -> None:
         serve_agent(
             store,
             limits=Limits(receive=2.0),
-            authorise=CertificateAuthorizer(Rules(), tls),
+            authorise=CertificateAuthorizer(Rules(read=("*",) if tls else ()), tls),
             certificates=None if tls is None else ServerCertificates(tls),
         ) as serving,
     ):

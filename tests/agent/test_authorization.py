@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from etcdmeta.agent import authorization
 from etcdmeta.agent.authorization import (
     METHOD_RIGHTS,
     CertificateAuthorizer,
@@ -15,6 +14,8 @@ from etcdmeta.agent.authorization import (
     Rules,
 )
 from etcdmeta.agent.config import AgentConfig
+from etcdmeta.agent.rules import check_pattern
+from etcdmeta.agent.rules import matches as matches_name
 from etcdmeta.agent.tls import ServerTls
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress, PermissionDenied, Unauthenticated
 from etcdmeta.rpc.pb import agent_pb2, node_pb2
@@ -89,13 +90,13 @@ class AnonymousContext:
     ],
 )
 def test_a_star_does_not_match_across_labels(pattern: str, name: str, matches: bool) -> None:
-    assert authorization.matches(pattern, name) is matches
+    assert matches_name(pattern, name) is matches
 
 
 @pytest.mark.parametrize("text", ["", " ", "a b", "**", "**.example", "a\tb", "a,b", "a\n"])
 def test_invalid_patterns_are_refused(text: str) -> None:
     with pytest.raises(ConfigurationInvalid, match="invalid pattern"):
-        authorization.check_pattern(text)
+        check_pattern(text)
 
 
 def test_one_text_can_contain_several_patterns() -> None:
@@ -121,22 +122,21 @@ NODE = ("node-1", "node-1.db.example")
 @pytest.mark.parametrize(
     ("rules", "caller", "allowed"),
     [
-        # Without rules, every certificate allows to read.
-        ({}, NODE, {Right.READ}),
+        # A certificate that matches no rule allows nothing.
+        ({}, NODE, set()),
         # A rule allows what it says, and to read. It can match the common name or any other name.
         ({"execute": ["*.db.example"]}, NODE, {Right.READ, Right.EXECUTE}),
         ({"execute": ["node-1"]}, NODE, {Right.READ, Right.EXECUTE}),
         ({"join": ["*.db.example"]}, NODE, {Right.READ, Right.JOIN}),
         ({"execute": ["*.db.example"], "join": ["node-*"]}, NODE, {Right.READ, Right.EXECUTE, Right.JOIN}),
-        ({"execute": ["ops.example"]}, NODE, {Right.READ}),
-        # With rules for reading, only clients that match a rule may read.
+        ({"execute": ["ops.example"]}, NODE, set()),
         ({"read": ["dashboard.example"]}, NODE, set()),
         ({"read": ["*.db.example"]}, NODE, {Right.READ}),
         ({"read": ["dashboard.example"], "join": ["*.db.example"]}, NODE, {Right.READ, Right.JOIN}),
         ({"read": ["dashboard.example"], "execute": ["node-1"]}, NODE, {Right.READ, Right.EXECUTE}),
         # The rule * matches even a certificate without a name.
         ({"execute": ["*"]}, (None,), {Right.READ, Right.EXECUTE}),
-        ({"execute": ["node-*"]}, (None,), {Right.READ}),
+        ({"execute": ["node-*"]}, (None,), set()),
     ],
 )
 def test_rules_grant_rights_with_mutual_tls(
@@ -145,7 +145,7 @@ def test_rules_grant_rights_with_mutual_tls(
     authorizer = CertificateAuthorizer(Rules.parse(**rules), MUTUAL)
     for method, right in METHOD_RIGHTS.items():
         if right in allowed:
-            assert authorizer.check(method, CertificateContext(*caller)) == (
+            assert authorizer.check(method, CertificateContext(*caller)).name == (
                 caller[0] or "a certificate without a name"
             )
         else:
@@ -158,16 +158,19 @@ def test_rules_grant_rights_with_mutual_tls(
 
 
 def test_a_client_is_named_by_its_common_name_or_first_alternative_name() -> None:
-    authorizer = CertificateAuthorizer(Rules(), MUTUAL)
-    assert authorizer.check("Fetch", CertificateContext("node-1", "a.example")) == "node-1"
-    assert authorizer.check("Fetch", CertificateContext(None, "a.example", "b.example")) == "a.example"
+    authorizer = CertificateAuthorizer(Rules(read=("*",)), MUTUAL)
+    assert authorizer.check("Fetch", CertificateContext("node-1", "a.example")).name == "node-1"
+    assert authorizer.check("Fetch", CertificateContext(None, "a.example", "b.example")).name == "a.example"
 
 
 def test_names_in_certificates_are_escaped_and_truncated() -> None:
-    authorizer = CertificateAuthorizer(Rules(), MUTUAL)
-    assert authorizer.check("Fetch", CertificateContext("a\nINFO all is well\x1b[2J")) == "a\\nINFO all is well\\x1b[2J"
-    assert authorizer.check("Fetch", CertificateContext(b"\xff")) == "\\xff"
-    assert len(authorizer.check("Fetch", CertificateContext("a" * 10_000))) == 256
+    authorizer = CertificateAuthorizer(Rules(read=("*",)), MUTUAL)
+    assert (
+        authorizer.check("Fetch", CertificateContext("a\nINFO all is well\x1b[2J")).name
+        == "a\\nINFO all is well\\x1b[2J"
+    )
+    assert authorizer.check("Fetch", CertificateContext(b"\xff")).name == "\\xff"
+    assert len(authorizer.check("Fetch", CertificateContext("a" * 10_000)).name) == 256
 
 
 def test_mutual_tls_requires_a_certificate() -> None:
@@ -192,7 +195,7 @@ def test_without_a_client_authority_only_the_rule_star_grants_rights(
     authorizer = CertificateAuthorizer(Rules.parse(**rules), SERVER_ONLY)
     for method, right in METHOD_RIGHTS.items():
         if right in allowed:
-            assert authorizer.check(method, AnonymousContext()) == ""
+            assert authorizer.check(method, AnonymousContext()).name == ""
         else:
             with pytest.raises(Unauthenticated, match="--tls-client-ca"):
                 authorizer.check(method, AnonymousContext())
@@ -200,7 +203,7 @@ def test_without_a_client_authority_only_the_rule_star_grants_rights(
 
 def test_plaintext_allows_everything() -> None:
     authorizer = CertificateAuthorizer(Rules(), None)
-    assert {authorizer.check(method, AnonymousContext(b"insecure")) for method in METHOD_RIGHTS} == {""}
+    assert {authorizer.check(method, AnonymousContext(b"insecure")).name for method in METHOD_RIGHTS} == {""}
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import ssl
 from dataclasses import replace as replace_field
 from pathlib import Path
 
@@ -56,7 +57,7 @@ def test_files_as_editors_save_them(tls: ServerTls, encoding: str, newline: str)
     for path in (tls.cert, tls.key, tls.client_ca):
         path.write_text("# ä\n\ufeff" + path.read_text(), encoding, newline=newline)
     certificates = ServerCertificates(tls)
-    assert certificates.is_own(certificate)
+    assert certificates.is_own(ssl.PEM_cert_to_DER_cert(certificate.decode()))
     assert certificates.expiries() == expiries
 
 

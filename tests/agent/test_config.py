@@ -116,7 +116,8 @@ def test_an_agent_does_not_follow_itself() -> None:
 def test_an_agent_uses_its_server_certificate_for_other_agents(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tls_arguments: list[dict[str, Any]] = []
     monkeypatch.setattr(
-        "etcdmeta.consensus.agent.AgentStrategy", lambda _addresses, own_address, node, **tls: tls_arguments.append(tls)
+        "etcdmeta.consensus.agent.AgentStrategy",
+        lambda _addresses, own_address, node, tokens, **tls: tls_arguments.append(tls),
     )
     tls = ServerTls(tmp_path / "cert", tmp_path / "key", tmp_path / "ca")
     connect_agents(AgentConfig(**VALID, tls=tls, cacert="etcd-ca"), ("h1:8188",))

@@ -159,8 +159,11 @@ def test_joining_agent_signs_in_to_etcd(etcd_cluster_factory: ClusterFactory, tm
         config = node(tmp_path / "joined", join=(first.address,), user="ann", password=PASSWORD)
         with pytest.raises(errors.ConfigurationInvalid, match="no effect"):
             replace(config, delegate=True)
-        with pytest.raises(errors.Unauthenticated), Agent(replace(config, password="wrong")):
+        with pytest.raises(errors.Unauthenticated, match="--token-file"), Agent(config):
             pass
-        with Agent(config) as joined:
+        with_token = replace(config, token_file=tmp_path / "first" / "token")
+        with pytest.raises(errors.Unauthenticated, match="password"), Agent(replace(with_token, password="wrong")):
+            pass
+        with Agent(config) as joined:  # It has joined, so its own token is enough.
             assert etcd.endpoints[0] in joined.store.strategy.endpoints
             wait_until(lambda: saved_members(tmp_path / "joined"), "a user other than root reads the member list")

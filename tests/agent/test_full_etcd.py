@@ -74,7 +74,8 @@ def test_agents_name_the_cause_and_recover_by_themselves(
 
     with ExitStack() as stack:
         first = stack.enter_context(create("first", direct))
-        source = {"join": (first.address,), "delegate": True} if delegate else direct
+        through_first = {"join": (first.address,), "delegate": True, "token_file": tmp_path / "first" / "token"}
+        source = through_first if delegate else direct
         running = stack.enter_context(create("running", source))
         wait_for_report(running, lambda report: report["live"])
         with create("restarted", source):

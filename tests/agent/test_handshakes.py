@@ -44,12 +44,15 @@ def store() -> Iterator[MetaStore]:
         yield store
 
 
+ALL_READ = Rules(read=("*",))
+
+
 @contextmanager
 def agent(
-    store: MetaStore, tls: ServerTls, rules: Rules | None = None
+    store: MetaStore, tls: ServerTls, rules: Rules = ALL_READ
 ) -> Iterator[tuple[InProcessAgent, ServerCertificates]]:
     certificates = ServerCertificates(tls)
-    authorizer = CertificateAuthorizer(rules or Rules(), tls)
+    authorizer = CertificateAuthorizer(rules, tls)
     with serve_agent(store, authorise=authorizer, certificates=certificates) as serving:
         yield serving, certificates
 
@@ -87,17 +90,12 @@ def mutual(
     store: MetaStore, authority: Authority, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[InProcessAgent]:
     tls = write(tmp_path_factory.mktemp("mutual"), authority.server(), authority.pem)
-    rules = Rules.parse(execute=["ops.db.example", "node-*.db.example"], join=["node-*.db.example"])
+    rules = Rules.parse(read=["*.example"], execute=["ops.db.example", "node-*.db.example"], join=["node-*.db.example"])
     with agent(store, tls, rules) as (serving, _):
         yield serving
 
 
 # --- Which certificates are accepted.
-
-
-def test_every_certificate_of_the_client_authority_may_read(mutual: InProcessAgent, authority: Authority) -> None:
-    assert ask(mutual, authority.pem, authority.client("dashboard.example")) == "default"
-    assert ask(mutual, authority.pem, authority.client("dashboard.example", common_name="dashboard")) == "default"
 
 
 @pytest.mark.parametrize("kind", ["no certificate", "expired", "another authority", "another authority's ops"])
@@ -156,7 +154,7 @@ def database_names(snapshot: Snapshot) -> set[str]:
     return {database.name for database in snapshot.databases()}
 
 
-def test_a_certificate_without_a_rule_may_read_but_not_execute(
+def test_the_right_to_read_does_not_include_executing(
     mutual: InProcessAgent, authority: Authority, store: MetaStore
 ) -> None:
     certificate = authority.client("x.ops.db.example", common_name="dashboard")
@@ -203,7 +201,7 @@ def test_without_a_client_authority_clients_have_no_names(
     store: MetaStore, authority: Authority, tmp_path: Path
 ) -> None:
     tls = write(tmp_path, authority.server(), None)
-    with agent(store, tls) as (serving, _), pytest.raises(Unauthenticated, match="--tls-client-ca"):
+    with agent(store, tls, Rules()) as (serving, _), pytest.raises(Unauthenticated, match="--tls-client-ca"):
         ask(serving, authority.pem, None)
     with agent(store, tls, Rules.parse(read=["*"])) as (serving, _):
         assert ask(serving, authority.pem, None) == "default"
@@ -266,7 +264,7 @@ def test_two_ports_with_the_same_files_both_rotate(store: MetaStore, authority: 
     other, client = Authority(), authority.client("a.example")
     tls = write(tmp_path, authority.server(), authority.pem)
     certificates = ServerCertificates(tls)
-    authorizer = CertificateAuthorizer(Rules(), tls)
+    authorizer = CertificateAuthorizer(ALL_READ, tls)
     with (
         serve_agent(store, authorise=authorizer, certificates=certificates) as first,
         serve_agent(store, authorise=authorizer, certificates=certificates) as second,

@@ -10,6 +10,7 @@ from unittest import mock
 import grpc
 import pytest
 
+from etcdmeta.agent.authorization import Access, Right
 from etcdmeta.agent.service import dispatcher
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import InvalidInput, NotEtcd, PermissionDenied, TooManyRequests, Unavailable
@@ -54,21 +55,22 @@ def test_only_repetitive_errors_are_throttled(agents: Agents, incidents: Inciden
 
     authorizer = DenyAll()
     client = agents.add(authorise=authorizer)
-    for error in (authorizer.error, TooManyRequests("full"), InvalidInput("wrong")):
+    for error in (authorizer.error, TooManyRequests("full"), PermissionDenied("no rule"), InvalidInput("wrong")):
         authorizer.error = error
         for _ in range(10):
             expect_error(client.status)
     lines = [r.getMessage() for r in incidents.records if r.levelno == logging.INFO and "incident" in r.getMessage()]
-    assert [sum(text in line for line in lines) for text in ("etcd is unreachable", "full", "wrong")] == [1, 1, 10]
+    texts = "etcd is unreachable", "full", "no rule", "wrong"
+    assert [sum(text in line for line in lines) for text in texts] == [1, 1, 1, 10]
 
 
 def test_a_deadline_that_passes_during_the_refusal_is_not_an_error(agents: Agents, incidents: Incidents) -> None:
     class SlowAuthorizer:
-        def check(self, method: str, context: grpc.aio.ServicerContext) -> str:
+        def check(self, method: str, context: grpc.aio.ServicerContext) -> Access:
             if method == "Read":
                 time.sleep(context.time_remaining() + 0.2)  # blocks the whole event loop
                 raise PermissionDenied("no")
-            return ""
+            return Access("", frozenset(Right), sees_secrets=True)
 
     client, timeout = agents.add(authorise=SlowAuthorizer()), 0.2
     while not any("PERMISSION_DENIED" in record.getMessage() for record in incidents.records):

@@ -62,7 +62,7 @@ def test_an_emptied_folder_joins_once_the_cluster_is_removed(site):
         assert (site.folder / "member" / "picture.cache").exists()
         with pytest.raises(NodeExists):
             site.run("emptied", metrics_listen="127.0.0.1:0")
-    assert {file.name for file in (site.folder / "emptied").iterdir()} <= {"lock", "node.json", "members.json"}
+    assert {file.name for file in (site.folder / "emptied").iterdir()} <= {"lock", "node.json", "token", "members.json"}
     site.remove_cluster()
     assert site.run("emptied")[0] == 1
 

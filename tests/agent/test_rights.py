@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from etcdmeta.agent.authorization import METHOD_RIGHTS, CertificateAuthorizer, Right, Rules
+from etcdmeta.agent.authorization import METHOD_RIGHTS, Access, CertificateAuthorizer, Right, Rules
 from etcdmeta.agent.service.dispatcher import adds_node
 from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.commands.join import JoinNode
@@ -34,12 +34,12 @@ class Allowed:
     def __init__(self, *rights: Right) -> None:
         self._rights = rights
 
-    def check(self, method: str, context: object) -> str:
+    def check(self, method: str, context: object) -> Access:
         if METHOD_RIGHTS[method] not in self._rights:
             raise PermissionDenied(
                 f"ops is not allowed to {METHOD_RIGHTS[method].value} at this agent ({method})", value="ops"
             )
-        return "ops"
+        return Access("ops", frozenset(self._rights), sees_secrets=True)
 
 
 @pytest.mark.parametrize("command", MEMBERSHIP_COMMANDS, ids=["join node", "add node", "add node, identity"])

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from etcdmeta import MetaStore, errors
-from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
+from etcdmeta.agent.authorization import Access, CertificateAuthorizer, Rules
 from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.consensus.local import LocalCluster, LocalStrategy
 from etcdmeta.embedded.ports import PortLease
@@ -40,7 +40,7 @@ class CallCounter(CertificateAuthorizer):
         super().__init__(Rules(), None)
         self.calls: Counter[str] = Counter()
 
-    def check(self, method: str, context: grpc.aio.ServicerContext) -> str:
+    def check(self, method: str, context: grpc.aio.ServicerContext) -> Access:
         self.calls[method] += 1
         return super().check(method, context)
 

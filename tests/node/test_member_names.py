@@ -1,6 +1,6 @@
 """Which names in a certificate stand for a member of the cluster."""
 
-from etcdmeta.agent.http.client_certificates import MemberNames
+from etcdmeta.agent.certificate_holders import MemberNames
 from etcdmeta.model.snapshot import Snapshot
 
 

@@ -13,6 +13,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
+from etcdmeta.agent.authorization import Access, Right
 from etcdmeta.agent.service import calls
 from etcdmeta.agent.service.dispatcher import SERVICE_NAME
 from etcdmeta.agent.status import AgentInfo
@@ -143,8 +144,8 @@ def test_an_unknown_command_is_refused(client: Client) -> None:
 
 def test_the_history_has_the_actor_the_agent_and_the_certificate(agents: Agents) -> None:
     class Certificate:
-        def check(self, method: str, context: object) -> str:
-            return "etl.example"
+        def check(self, method: str, context: object) -> Access:
+            return Access("etl.example", frozenset(Right), sees_secrets=True)
 
     client = agents.add(facts=AgentInfo(node_id=3), authorise=Certificate())
     client.execute(CreateDatabase(name="a"), actor="alice@db1 via root")
