@@ -268,7 +268,12 @@ def _describe_missing_service(operator: Operator, plan: MovePlan) -> str:
     if uses_agents(store):  # they do not forward leader locks; one that does not answer may be the leader
         ca, cert, key = operator.tls
         answers = read_agent_statuses(
-            list(find_agent_nodes(store.latest())), timeout=timeout, ca=ca, cert=cert, key=key
+            list(find_agent_nodes(store.latest())),
+            timeout=timeout,
+            ca=ca,
+            cert=cert,
+            key=key,
+            tokens=store.internal.tokens,
         )
         for answer in answers.values():
             if isinstance(answer, EtcdMetaError) or any(service.name == "plans" for service in answer.services):

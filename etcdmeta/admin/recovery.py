@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -14,11 +14,18 @@ from etcdmeta.backup.create import READ_TIMEOUT, require_etcd_access, write_back
 from etcdmeta.backup.expired import find_expired
 from etcdmeta.backup.file import Backup, read_backup_file
 from etcdmeta.backup.other_etcd import EtcdComparison, compare_etcds, find_move_refusal, select_cluster
-from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult, plan_recovery, recover_cluster
+from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult, explain_missing_access, plan_recovery, recover_cluster
 from etcdmeta.backup.restore import RestoreResult, check_restorable, restore_backup
-from etcdmeta.backup.sources import FOLLOW_TIMEOUT, RecoverySource, ask_agents, read_source, wait_for_agents
+from etcdmeta.backup.sources import (
+    FOLLOW_TIMEOUT,
+    RecoverySource,
+    ask_agents,
+    list_refusals,
+    read_source,
+    wait_for_agents,
+)
 from etcdmeta.cache.metadata import load_snapshot
-from etcdmeta.errors import Refused
+from etcdmeta.errors import AccessRefused, Refused
 from etcdmeta.model.epochs import ID_MARGIN, ClusterState
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.other_etcd import MOVE_STEPS
@@ -27,6 +34,7 @@ from etcdmeta.model.times import format_time
 from etcdmeta.report.hold_notices import warn_of_undone_deletions
 from etcdmeta.seconds import check_seconds
 from etcdmeta.store import MetaStore
+from etcdmeta.store.agent_status import combine_refusals
 
 _GIVE_UP_OTHER_ETCD = "to give up the other etcd and its changes instead, stop it"
 
@@ -61,7 +69,13 @@ class AskedAgents:
         addresses = [answer.name for answer in self.answers if answer.generation and answer.name not in self.elsewhere]
         store = self.store
         return wait_for_agents(
-            store.strategy, store.keyspace, addresses, generation, timeout=timeout, **self.tls._asdict()
+            store.strategy,
+            store.keyspace,
+            addresses,
+            generation,
+            timeout=timeout,
+            tokens=store.internal.tokens,
+            **self.tls._asdict(),
         )
 
 
@@ -75,10 +89,13 @@ class Recovery:
     store: MetaStore = field(repr=False)
     plan: RecoveryPlan
     agents: AskedAgents
-    move_refusal: Refused | None = None
+    move_refusal: Refused | AccessRefused | None = None
 
     def review(self) -> tuple[str, list[str]]:
-        """Return what will be recovered, and warnings. Raises `Refused` if nothing can or need be."""
+        """Return what will be recovered, and warnings. Raises `Refused` if nothing can or need be.
+
+        Raises `AccessRefused` if an agent has refused to send its metadata, unless a source was chosen.
+        """
         plan = self.plan
         if plan.refusal is not None:
             raise plan.refusal
@@ -147,15 +164,21 @@ def prepare_recovery(
     found = _compare_etcds(operator, asked, [address for source in sources for address in source.agents])
     others = select_cluster(found.others, chosen.cluster.cluster_id)
     refusal = find_move_refusal(others, chosen, plan.chosen.name, [_GIVE_UP_OTHER_ETCD])
-    return Recovery(store, plan, replace(asked, elsewhere=list(others)), refusal)
+    asked = replace(asked, elsewhere=list(others))
+    refusals = {**list_refusals(asked.answers), **found.refusals}
+    if refusals and choose is None:
+        return Recovery(store, plan, asked, refusal or explain_missing_access(refusals))
+    plan = replace(plan, warnings=[*plan.warnings, *_warn_of_missing_access(refusals)])
+    return Recovery(store, plan, asked, refusal)
 
 
 @dataclass(frozen=True, slots=True)
 class Restore:
     """A restore that was checked but not begun. ``resumed_from``: how many records an interrupted one has written.
 
-    ``move_refusal``: the error that `run` raises, because the cluster still runs on another etcd. Until then it is only
-    a warning, so that a backup can be checked beside the running cluster.
+    ``move_refusal``: the error that `run` raises, because the cluster still runs on another etcd, or because an agent
+    refuses to say whether it does. Until then it is only a warning, so that a backup can be checked beside the running
+    cluster.
     """
 
     store: MetaStore = field(repr=False)
@@ -165,7 +188,7 @@ class Restore:
     id_margin: int
     resumed_from: int
     warnings: Sequence[str]
-    move_refusal: Refused | None = None
+    move_refusal: Refused | AccessRefused | None = None
 
     def review(self) -> tuple[str, list[str]]:
         """Return what will be restored, and warnings, such as that the agents have newer metadata."""
@@ -181,7 +204,7 @@ class Restore:
         """Write the backup to etcd. The cluster is held afterwards. ``on_progress``: as in `Recovery.run`.
 
         Raises `Refused` if the cluster still runs on another etcd, unless it is read-only there and the backup has all
-        its changes.
+        its changes. Raises `AccessRefused` if an agent refuses to say which etcd it uses.
         """
         if self.move_refusal is not None:
             raise self.move_refusal
@@ -226,7 +249,8 @@ def prepare_restore(
     unfinished = check_restorable(store.strategy, store.keyspace, content, deadline, asked.snapshots).marker
     warnings = [expired] if expired else []
     warnings += warn_of_undone_deletions(snapshot)
-    refusal = None
+    refusal: Refused | AccessRefused | None = None
+    refusals = list_refusals(asked.answers)
     if content.header.cluster == store.cluster_name and snapshot.cluster is not None:
         found = _compare_etcds(operator, asked, content.header.agents)
         others = select_cluster(found.others, snapshot.cluster.cluster_id)
@@ -234,8 +258,12 @@ def prepare_restore(
         other_ways = ["to try the backup, choose another name with --cluster", _GIVE_UP_OTHER_ETCD]
         refusal = find_move_refusal(others, saved, "the backup", other_ways)
         asked = replace(asked, elsewhere=list(others))
-        if content.header.agents and not found.has_answer and not snapshot.cluster.read_only:
+        if found.refusals:
+            refusal = refusal or _explain_unchecked_restore(found.refusals)
+            refusals = {address: error for address, error in refusals.items() if address not in found.refusals}
+        elif content.header.agents and not found.has_answer and not snapshot.cluster.read_only:
             warnings.append(f"no agent says which etcd it uses; if the old etcd still runs, follow {MOVE_STEPS}")
+    warnings += _warn_of_missing_access(refusals)
     if (newest := max((answer.generation or 0 for answer in asked.answers), default=0)) > content.header.generation:
         warnings.append(
             f"the agents have generation {newest}, and this gives up all changes after generation "
@@ -251,7 +279,15 @@ def _ask_agents(
     if isinstance(addresses, str):
         addresses = [addresses]
     store, timeout = operator.store, operator.at_most(ASK_SECONDS * 4) / 4  # leaves time for the rest
-    answers = ask_agents(store.strategy, store.keyspace, addresses, timeout=timeout, files=files, **tls._asdict())
+    answers = ask_agents(
+        store.strategy,
+        store.keyspace,
+        addresses,
+        timeout=timeout,
+        files=files,
+        tokens=store.internal.tokens,
+        **tls._asdict(),
+    )
     return AskedAgents(store, answers, tls)
 
 
@@ -259,27 +295,37 @@ def _compare_etcds(operator: Operator, asked: AskedAgents, more: Sequence[str]) 
     """Reads the cluster through the agents that have answered, and through those at ``more`` addresses."""
     from etcdmeta.consensus.agent import AgentStrategy  # imports gRPC, which takes long
 
-    silent = {answer.name for answer in asked.answers if not answer.generation}
+    silent = {answer.name for answer in asked.answers if not answer.generation and answer.refusal is None}
     addresses = [*(answer.name for answer in asked.answers), *more]
-    tls = asked.tls
+    store, tls = operator.store, asked.tls
     connect = {
-        address: partial(AgentStrategy, address, ca=tls.ca, cert=tls.cert, key=tls.key)
+        address: partial(AgentStrategy, address, ca=tls.ca, cert=tls.cert, key=tls.key, tokens=store.internal.tokens)
         for address in addresses
         if address not in silent
     }
     if not connect:
-        return EtcdComparison(None, {}, has_answer=False)
-    store = operator.store
+        return EtcdComparison(None, {}, has_answer=False, refusals={})
     return compare_etcds(store.strategy, store.keyspace, connect, timeout=operator.at_most(ASK_SECONDS * 4) / 4)
 
 
-def _warn_of_refusal(refusal: Refused | None, operation: str) -> list[str]:
+def _explain_unchecked_restore(refusals: Mapping[str, AccessRefused]) -> AccessRefused:
+    error = combine_refusals(refusals)
+    error.rule = "a restore asks the agents which ids are in use, and whether they still run on another etcd"
+    error.remedy = "; ".join(filter(None, (error.remedy, "to try the backup, choose another name with --cluster")))
+    return error
+
+
+def _warn_of_missing_access(refusals: Mapping[str, AccessRefused]) -> list[str]:
+    return [f"newer changes, ids and nodes may be missed: {combine_refusals(refusals)}"] if refusals else []
+
+
+def _warn_of_refusal(refusal: Refused | AccessRefused | None, operation: str) -> list[str]:
     return [] if refusal is None else [f"the real {operation} would be refused: {refusal}"]
 
 
 def _list_warnings(plan: RecoveryPlan) -> list[str]:
     warnings = list(plan.warnings)
-    if silent := [source.name for source, _ in plan.sources if source.generation is None]:
+    if silent := [source.name for source, _ in plan.sources if source.generation is None and source.refusal is None]:
         warnings.append(
             f"no metadata from {pluralize(len(silent), 'source')}, which may be newer: {', '.join(silent)}; "
             "for an agent that is stopped, add the file picture.cache from its data directory to this command"

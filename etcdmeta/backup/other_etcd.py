@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from etcdmeta.cache.metadata import load_snapshot
 from etcdmeta.consensus.base import DelegatingStrategy, Strategy
-from etcdmeta.errors import EtcdMetaError, Refused
+from etcdmeta.errors import AccessRefused, EtcdMetaError, Refused
 from etcdmeta.model.epochs import Ancestry, ClusterState, compare_states
 from etcdmeta.model.other_etcd import MOVE_STEPS
 from etcdmeta.records import keys
@@ -48,11 +48,13 @@ class EtcdComparison(NamedTuple):
     """``own``: what the caller's etcd has. ``others``: the cluster in other etcds, by the address that has shown it.
 
     ``has_answer``: whether any address has led to an etcd, the caller's or another one.
+    ``refusals``: the errors of the addresses that have refused the caller, so that their etcd is unknown.
     """
 
     own: ClusterState | None
     others: Mapping[str, ClusterState]
     has_answer: bool
+    refusals: Mapping[str, AccessRefused]
 
 
 def compare_etcds(
@@ -65,6 +67,7 @@ def compare_etcds(
     """
     before = _read_content(strategy, keyspace, time.monotonic() + timeout)
     deadline = time.monotonic() + timeout
+    refusals: dict[str, AccessRefused] = {}
 
     def ask(address: str) -> EtcdContent | None:
         try:
@@ -72,6 +75,8 @@ def compare_etcds(
                 return _read_content(other, keyspace, deadline, other.endpoints[0])
         except EtcdMetaError as error:
             log.debug("cannot read the cluster at %s: %s", address, error.message)
+            if isinstance(error, AccessRefused):
+                refusals[address] = error
             return None
 
     with Threads("agents", MAX_CONCURRENT_CALLS) as threads:
@@ -83,7 +88,9 @@ def compare_etcds(
         for address, answer in answers.items()
         if answer and answer.state and not answer.is_same_etcd(before) and not answer.is_same_etcd(after)
     }
-    return EtcdComparison(after.state, others, has_answer=any(answers.values()))
+    return EtcdComparison(
+        after.state, others, has_answer=any(answers.values()), refusals=dict(sorted(refusals.items()))
+    )
 
 
 def _read_content(strategy: Strategy, keyspace: Keyspace, deadline: float, endpoint: str | None = None) -> EtcdContent:

@@ -16,15 +16,16 @@ from typing import Final
 from etcdmeta.backup.create import READ_TIMEOUT, create_output_file, encode_cluster
 from etcdmeta.backup.file import Backup, parse_backup
 from etcdmeta.backup.restore import KEYS_WRITTEN_LAST, begin_recovery, check_schema, restore_backup
-from etcdmeta.backup.sources import RecoverySource, SavedState, read_source
+from etcdmeta.backup.sources import RecoverySource, SavedState, list_refusals, read_source
 from etcdmeta.backup.target import RestoreTarget
 from etcdmeta.consensus.base import Strategy
-from etcdmeta.errors import Fenced, InvalidInput, NotFound, Refused
+from etcdmeta.errors import AccessRefused, Fenced, InvalidInput, NotFound, Refused
 from etcdmeta.model.epochs import ID_MARGIN, KnownHistory
 from etcdmeta.model.times import format_time
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import KeyValue
+from etcdmeta.store.agent_status import combine_refusals
 
 ETCD: Final = "etcd"
 """The name of the source that has etcd's own state."""
@@ -44,6 +45,8 @@ class SourceVerdict(StrEnum):
     """An earlier restore gave up its last changes."""
     OTHER_CLUSTER = "other cluster"
     NO_ANSWER = "no answer"
+    NO_ACCESS = "no access"
+    """The agent runs, but has refused the caller."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +60,7 @@ class RecoveryPlan:
     """
 
     sources: Sequence[tuple[RecoverySource, SourceVerdict]]
-    refusal: Refused | None = None
+    refusal: Refused | AccessRefused | None = None
     chosen: RecoverySource | None = None
     backup: Backup | None = field(default=None, repr=False)
     replaced: SavedState | None = None
@@ -89,8 +92,9 @@ def plan_recovery(
 ) -> RecoveryPlan:
     """Reads etcd and decides what to restore. Changes nothing.
 
-    ``choose``: the name of the source to restore, instead of the newest. ``old_passwords``: also takes password hashes
-    that are older than the restored state, and so may have been changed since.
+    ``choose``: the name of the source to restore, instead of the newest. Without it, no agent may have refused the
+    caller. ``old_passwords``: also takes password hashes that are older than the restored state, and so may have been
+    changed since.
     Raises `NotFound` if the chosen source has no state, `InvalidInput`, `SchemaTooNew` and `Unavailable`.
     """
     KnownHistory().ids_with_margin(id_margin)  # raises for an invalid margin
@@ -103,6 +107,8 @@ def plan_recovery(
     newest = _find_newest(states, stored)
     sources += _list_unasked_nodes(sources, newest)
     candidates = newest if choose is None else [_find_state(sources, choose)]
+    if choose is None and (refusals := list_refusals(sources)):
+        return RecoveryPlan(_judge_sources(sources, newest, candidates), explain_missing_access(refusals))
     if (refusal := _find_refusal(candidates, stored, keyspace)) is not None:
         return RecoveryPlan(_judge_sources(sources, newest, candidates), refusal)
     (state,) = candidates
@@ -306,7 +312,7 @@ def _judge_sources(
         if source is chosen:
             return SourceVerdict.CHOSEN
         if source.state is None:
-            return SourceVerdict.NO_ANSWER
+            return SourceVerdict.NO_ANSWER if source.refusal is None else SourceVerdict.NO_ACCESS
         return verdicts[source.state]
 
     return [(source, find_verdict(source)) for source in sources]
@@ -321,6 +327,14 @@ def _judge(state: SavedState, newest: Sequence[SavedState], reference: SavedStat
         return SourceVerdict.FORKED if has_forked else SourceVerdict.NEWEST
     is_given_up = not later and any(_gave_up(other, state) for other in newest)
     return SourceVerdict.GIVEN_UP if is_given_up else SourceVerdict.OLDER
+
+
+def explain_missing_access(refusals: Mapping[str, AccessRefused]) -> AccessRefused:
+    """Unlike an agent that is down, one that refuses the caller is easy to ask. So a recovery does not skip it."""
+    error = combine_refusals(refusals)
+    error.rule = "an agent may have the newest metadata, or still run on another etcd"
+    error.remedy = "; ".join(filter(None, (error.remedy, "to recover without that, name a source with --choose")))
+    return error
 
 
 def _find_refusal(candidates: Sequence[SavedState], stored: SavedState | None, keyspace: Keyspace) -> Refused | None:

@@ -18,7 +18,7 @@ from etcdmeta.cache.metadata import load_snapshot
 from etcdmeta.commands.cluster import SetReadOnly
 from etcdmeta.commands.restore import AnnounceRestore
 from etcdmeta.consensus.base import Strategy
-from etcdmeta.errors import EtcdMetaError, InvalidInput, Unavailable
+from etcdmeta.errors import AccessRefused, EtcdMetaError, InvalidInput, Unavailable
 from etcdmeta.model.entities import ClusterRecord
 from etcdmeta.model.epochs import Ancestry, ClusterState, KnownHistory, compare_states
 from etcdmeta.model.snapshot import Snapshot
@@ -148,6 +148,7 @@ class RecoverySource:
 
     Without a ``state``, ``problem`` says why. ``generation`` can be known even then. ``node_id``: 0 if there is none.
     ``warning``: why the state may be older than the file was meant to be. ``agents``: those that a backup names.
+    ``refusal``: the error of an agent that runs, but does not give its state to this caller.
     """
 
     name: str
@@ -157,6 +158,12 @@ class RecoverySource:
     problem: str = ""
     warning: str = ""
     agents: tuple[str, ...] = ()
+    refusal: AccessRefused | None = None
+
+
+def list_refusals(sources: Iterable[RecoverySource]) -> dict[str, AccessRefused]:
+    """By the address of the agent."""
+    return {source.name: source.refusal for source in sources if source.refusal is not None}
 
 
 def read_source(path: Path, cluster: str) -> RecoverySource:
@@ -230,12 +237,13 @@ def ask_agents(
     ca: str | None = None,
     cert: str | None = None,
     key: str | None = None,
+    tokens: Sequence[str] = (),
 ) -> list[RecoverySource]:
     """Asks agents for their last good snapshots. Returns a source for each, also if it did not answer.
 
     Asks those at ``addresses``, those that are live in etcd, and those that are live in any answer or in ``files``.
     ``timeout``: seconds for each agent. ``ca``, ``cert``, ``key``: PEM files; if any is given, TLS is used.
-    Raises `Unavailable` if etcd does not answer.
+    ``tokens``: of nodes, for agents that ask for one. Raises `Unavailable` if etcd does not answer.
     """
     from etcdmeta.consensus.agent import AgentStrategy  # noqa: PLC0415 - imports gRPC, which takes long
 
@@ -243,19 +251,19 @@ def ask_agents(
 
     def fetch(address: str, status: agent_pb2.StatusResponse | EtcdMetaError) -> RecoverySource:
         if isinstance(status, EtcdMetaError):
-            return RecoverySource(address, node_id=node_ids.get(address, 0), problem=status.message)
+            return _with_error(RecoverySource(address, node_id=node_ids.get(address, 0)), status)
         if status.cluster != keyspace.cluster:
             return RecoverySource(address, problem=f"the agent belongs to cluster {status.cluster!r}")
         source = RecoverySource(address, None, status.generation or None, status.node_id)
         try:
-            with closing(AgentStrategy(address, ca=ca, cert=cert, key=key)) as agent:
+            with closing(AgentStrategy(address, ca=ca, cert=cert, key=key, tokens=tokens)) as agent:
                 records = [
                     KeyValue(keyspace.relative(kv.key), kv.value, kv.create_revision, kv.mod_revision, kv.version)
                     for page in agent.fetch_last_good(keyspace.cluster, page_timeout=max(timeout, _PAGE_TIMEOUT))
                     for kv in page.kvs
                 ]
         except EtcdMetaError as error:
-            return replace(source, problem=error.message)
+            return _with_error(source, error)
         # Most agents have the same commit. They share one copy of it.
         commit = tuple(record for record in records if record.key in {keys.CLUSTER, keys.GENERATION})
         state = states.get(commit) or SavedState.of_records(records, is_complete=False)
@@ -273,12 +281,16 @@ def ask_agents(
             pending = [address for address in node_ids if address not in sources]
             if not pending:
                 break
-            statuses = read_agent_statuses(pending, timeout=timeout, ca=ca, cert=cert, key=key)
+            statuses = read_agent_statuses(pending, timeout=timeout, ca=ca, cert=cert, key=key, tokens=tokens)
             sources |= {source.name: source for source in threads.map(fetch, statuses, statuses.values())}
             running = [node for state in states.values() for node in list_running_nodes(state.snapshot)]
     found = [replace(source, node_id=source.node_id or node_ids[name]) for name, source in sources.items()]
     answered = {source.node_id for source in found if source.generation} - {0}  # perhaps at a new address
     return sorted((s for s in found if s.generation or s.node_id not in answered), key=lambda s: (s.node_id, s.name))
+
+
+def _with_error(source: RecoverySource, error: EtcdMetaError) -> RecoverySource:
+    return replace(source, problem=error.message, refusal=error if isinstance(error, AccessRefused) else None)
 
 
 def wait_for_agents(
@@ -291,6 +303,7 @@ def wait_for_agents(
     ca: str | None = None,
     cert: str | None = None,
     key: str | None = None,
+    tokens: Sequence[str] = (),
 ) -> list[str]:
     """Waits until agents have the generation that a restore has begun with, and their nodes are live.
 
@@ -299,7 +312,7 @@ def wait_for_agents(
     """
     deadline, pending = time.monotonic() + timeout, list(addresses)
     while pending and (left := deadline - time.monotonic()) > 0:
-        statuses = read_agent_statuses(pending, timeout=min(left, 5.0), ca=ca, cert=cert, key=key)
+        statuses = read_agent_statuses(pending, timeout=min(left, 5.0), ca=ca, cert=cert, key=key, tokens=tokens)
         try:
             live = {node.node_id for node in read_running_nodes(strategy, keyspace, deadline)}
         except Unavailable:  # the restore is done nevertheless; the agents are reported as late

@@ -30,7 +30,7 @@ class AgentItem(Item, kind="AgentList", plural="agents"):
     """The state of an agent.
 
     - ``answers``: if false, ``problem`` is the reason, and all other fields except ``address`` and ``nodeId`` are null.
-      The exception is an agent that refuses requests because it is overloaded: its ``state`` is "busy".
+      But ``state`` is "busy" if the agent is overloaded, and "no access" if it refuses the caller.
     - ``address``: null if the node is down, because only a running agent reports it. Then ``state`` is "down", and
       ``host`` is that of the node.
     - ``problem``: if the agent answers, what is wrong with its data.

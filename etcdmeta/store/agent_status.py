@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
-from etcdmeta.errors import EtcdMetaError
+from etcdmeta.errors import AccessRefused, EtcdMetaError
+from etcdmeta.model.names import list_some
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.threads import Threads
 
@@ -49,3 +50,10 @@ def read_agent_statuses(
 
     with Threads("agents", MAX_CONCURRENT_CALLS) as threads:
         return dict(zip(addresses, threads.map(read_status, addresses), strict=True))
+
+
+def combine_refusals(refusals: Mapping[str, AccessRefused]) -> AccessRefused:
+    """One error that names the agents at these addresses, with the cause and the remedy of the first."""
+    first = next(iter(refusals.values()))
+    agents = f"the agent{'s' if len(refusals) > 1 else ''} at {list_some(list(refusals))}"
+    return type(first)(f"no access to {agents}: {first.message}", rule=first.rule, remedy=first.remedy)

@@ -17,9 +17,9 @@ from etcdmeta.cli.commands.agent import app, split_addresses
 from etcdmeta.cli.display.node_rows import count_states, hidden_lines, must_shorten
 from etcdmeta.cli.display.output import Output
 from etcdmeta.cli.runtime.app import subcommand
-from etcdmeta.cli.runtime.exit_codes import DEGRADED, UNAVAILABLE
+from etcdmeta.cli.runtime.exit_codes import ACCESS_REFUSED, DEGRADED, UNAVAILABLE
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
-from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput, LimitReached
+from etcdmeta.errors import AccessRefused, ConfigurationInvalid, EtcdMetaError, InvalidInput, LimitReached
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.health import format_seconds
 from etcdmeta.model.names import name_nodes, pluralize
@@ -49,11 +49,12 @@ if TYPE_CHECKING:
 
 _SOURCES = {1: "etcd", 2: "agent", 3: "cache"}
 """By the number of ``Freshness.Source`` in the agent's answer."""
+_NO_ACCESS = "no access"
 _ROWS_PER_STATE = 3
 """In a shortened table. The table of the services needs the rest of the screen."""
 
 
-@subcommand(app, "status", epilog="Exit code: 0 all agents answer, 10 some do not, 11 none does.")
+@subcommand(app, "status", epilog="Exit code: 0 all agents answer, 10 some do not, 11 none does, 6 one refuses you.")
 def status(
     session: CliSession,
     addresses: Annotated[
@@ -79,6 +80,8 @@ def status(
         session.output.print_listing(listing, cluster.info)
     if session.output.is_table:
         print_service_table(session.output, items)
+    if any(item.state == _NO_ACCESS for item in items):
+        return ACCESS_REFUSED
     answering = sum(item.answers for item in items)
     if answering < len(items):
         return DEGRADED if answering else UNAVAILABLE
@@ -127,7 +130,18 @@ def _list_agents(
     hide_outage = is_etcd_away and session.output.format != "wide"
     cluster_id = None if cluster.info is None else cluster.info.cluster_id
     listing = make_agent_listing(items, cluster_id, hide_outage=hide_outage)
-    return replace(listing, warnings=[*listing.warnings, *cluster.warnings])
+    return replace(listing, warnings=[*_warn_of_refusals(answers), *listing.warnings, *cluster.warnings])
+
+
+def _warn_of_refusals(answers: Mapping[str, pb.StatusResponse | EtcdMetaError]) -> list[str]:
+    """One warning for each cause. The table has no room for the remedy."""
+    from etcdmeta.store.agent_status import combine_refusals
+
+    by_cause = defaultdict[str, dict[str, AccessRefused]](dict)
+    for address, answer in answers.items():
+        if isinstance(answer, AccessRefused):
+            by_cause[answer.message][address] = answer
+    return [str(combine_refusals(refusals)) for refusals in by_cause.values()]
 
 
 def print_shortened_agent_table(output: Output, listing: Listing[AgentItem]) -> None:
@@ -195,7 +209,9 @@ def _configured_agents(session: CliSession) -> tuple[str, ...]:
 def make_agent_item(address: str, answer: pb.StatusResponse | EtcdMetaError, node_id: int | None) -> AgentItem:
     """``node_id``: the node that reported this agent, if known. What the agent itself answers takes precedence."""
     if isinstance(answer, EtcdMetaError):
-        state = "busy" if isinstance(answer, LimitReached) else None
+        state = (
+            "busy" if isinstance(answer, LimitReached) else _NO_ACCESS if isinstance(answer, AccessRefused) else None
+        )
         return AgentItem(address=address, answers=False, node_id=node_id, state=state, problem=answer.message)
     freshness, history = answer.freshness, None
     with suppress(EtcdMetaError):  # a later version may have another format

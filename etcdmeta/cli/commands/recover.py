@@ -25,9 +25,9 @@ from etcdmeta.report.text import format_time_to_second
 class RecoverySourceItem(Item, kind="RecoverySourceList", plural="sources"):
     """An agent, a file or etcd, and the metadata that it has. What is unknown is null.
 
-    ``verdict``: chosen, newest, older, forked, given up, other cluster or no answer. The envelope's ``summary`` has
-    ``state`` (refused, planned or recovered), the new ``generation``, ``saved`` (the backup of what was replaced),
-    ``idMargin`` and ``needPassword`` (names of users).
+    ``verdict``: chosen, newest, older, forked, given up, other cluster, no answer or no access. The envelope's
+    ``summary`` has ``state`` (refused, planned or recovered), the new ``generation``, ``saved`` (the backup of what was
+    replaced), ``idMargin`` and ``needPassword`` (names of users).
     """
 
     source: str

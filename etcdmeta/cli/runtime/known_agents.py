@@ -15,7 +15,7 @@ from pydantic import BaseModel, ValidationError
 
 from etcdmeta.cli.runtime.settings import CliSettings
 from etcdmeta.durable_files import replace_file
-from etcdmeta.errors import EtcdMetaError, LimitReached, Unavailable
+from etcdmeta.errors import AccessRefused, EtcdMetaError, LimitReached, Unavailable
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.reading import MAX_SETTINGS_BYTES, read_file
 from etcdmeta.store import MetaStore
@@ -82,7 +82,8 @@ class KnownAgents:
             )
             wait_for_agent_data(store, timeout)
         except EtcdMetaError as error:
-            log.warning("cannot use the agents instead of etcd: %s", error.message)
+            cause = error if isinstance(error, AccessRefused) else error.message  # Only that remedy is news.
+            log.warning("cannot use the agents instead of etcd: %s", cause)
             return None
         if self._saved.cluster_id in (0, store.freshness().cluster_id):
             return store
