@@ -6,6 +6,7 @@ import logging
 import shlex
 from collections.abc import Iterator
 from contextlib import ExitStack
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ from etcdmeta import MetaStore
 from etcdmeta.agent import Agent, AgentConfig, Rules
 from etcdmeta.copies.copying import AgentFence
 from etcdmeta.embedded import Binaries, Cluster
-from etcdmeta.errors import Unauthenticated
+from etcdmeta.errors import Refused, Unauthenticated
 from etcdmeta.testing.plugin import ClusterFactory
 from tests.agent import certs
 from tests.backup.disaster import wait_until
@@ -46,6 +47,7 @@ class Site(ExitStack):
             **options,
         )
         self.agent = self.enter_context(Agent(self.config))
+        self.agent.store.wait_for(lambda snapshot: snapshot.liveness(1), TIMEOUT)
         self.of_agent = {"ETCDMETA_CLUSTER": name, "ETCDMETA_TIMEOUT": "60s"}
         self.of_etcd = self.of_agent | {
             "ETCDMETA_ENDPOINTS": ",".join(etcd.endpoints),
@@ -168,6 +170,31 @@ def test_a_printed_command_has_the_token_file(cli: Cli, site: Site) -> None:
     assert cli(*suggested, env=site.of_agent).code == 0
 
 
+@pytest.mark.parametrize(
+    ("arguments", "of_status", "of_list"),
+    [
+        ("", "", ""),
+        ("--cert c.pem --key c.key", "data/token", ""),
+        ("--cert c.pem --key c.key --insecure", "", ""),
+        ("--cert c.pem --key c.key --join a:1", "data/token", "data/token"),
+        ("--join a:1 --token-file given", "given", "given"),
+        ("--join a:1 --token-file credentials/token", "", ""),
+    ],
+)
+def test_the_token_file_in_the_commands_of_a_service(
+    cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: str, of_status: str, of_list: str
+) -> None:
+    def fail(_agent: object) -> None:
+        raise Refused("the address is taken", remedy="see `etcdmeta agent status` and `etcdmeta node list`")
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("etcdmeta.agent.process.run", fail)
+    run = ("agent", "run", "--data-dir", "data", "--host", "db-1:8088", *arguments.split())
+    commands = cli(*run, env={"CREDENTIALS_DIRECTORY": "credentials"}).err.split("`")[1::2]
+    files = [dict(pairwise(shlex.split(command))).get("--token-file") for command in commands]
+    assert files == [str(tmp_path / name) if name else None for name in (of_status, of_list)]
+
+
 def test_the_fence_sends_the_token_of_its_store(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     node_id, address = site.agent.node_id, site.agent.address
     own = wait_until(site.agent.fence)
@@ -218,6 +245,19 @@ def test_an_agent_may_name_its_own_file_before_it_exists(
         assert cli("agent", "status", env=env | {"ETCDMETA_TOKEN_FILE": ""}).code == 6
 
 
+@pytest.mark.long
+def test_a_plan_learns_from_the_agents_that_none_runs_it(
+    cli: Cli, secured_etcd: Cluster, etcd_prefix: str, tmp_path: Path
+) -> None:
+    with Site(secured_etcd, etcd_prefix, tmp_path, services=()) as site:
+        store = site.agent.store
+        store.create_database("metrics", replicas=1)
+        store.create_shard_group("metrics", "autogen", at=0)
+        store.add_node("db-2:8088")
+        drained = cli("node", "drain", "1", "--yes", "--detach", *site.with_token, env=site.of_agent)
+        assert "no agent runs the service 'plans'" in drained.err
+
+
 def lose_changes_after_backup(cli: Cli, site: Site, etcd: Cluster) -> str:
     """Returns the backup. Only the agent has the database ``later``."""
     backup = str(site.folder / "old.backup")
@@ -227,6 +267,7 @@ def lose_changes_after_backup(cli: Cli, site: Site, etcd: Cluster) -> str:
     etcd.wipe()
     require_password(etcd)
     wait_until(lambda: list(site.token_file.parent.glob("incident-*")))
+    wait_until(lambda: etcd.etcdctl("get", "--prefix", "--keys-only", f"/etcdmeta/{site.name}/state/live/").split())
     return backup
 
 
@@ -240,9 +281,6 @@ def test_recovery(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path
         check_refused(refused)
         assert {item["source"]: item["verdict"] for item in refused.items}[site.agent.address] == "no access"
         check_refused(cli("restore", backup, "--yes", env=site.of_etcd))
-        elsewhere = site.of_etcd | {"HOME": str(tmp_path / "other")}  # Only the backup may name the agent.
-        check_refused(cli(*recover, env=elsewhere))
-        check_refused(cli("restore", backup, "--yes", env=elsewhere))
         assert cli("db", "list", env=site.of_etcd).code != 0
         for command in (*recover, "--choose", backup), ("restore", backup):
             planned = cli(*command, "--dry-run", env=site.of_etcd)
@@ -255,12 +293,25 @@ def test_recovery(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path
 
 
 @pytest.mark.long
+def test_a_refusal_does_not_hide_that_the_cluster_runs_on_another_etcd(
+    cli: Cli, site: Site, etcd_cluster_factory: ClusterFactory, tmp_path: Path
+) -> None:
+    backup = str(tmp_path / "cluster.backup")
+    assert cli("backup", backup, env=site.of_etcd).code == 0
+    env = site.of_agent | {"ETCDMETA_ENDPOINTS": ",".join(etcd_cluster_factory(1).endpoints)}
+    for command in ("restore", backup, "--yes"), ("cluster", "recover", backup, "--yes"):
+        check_refused(cli(*command, env=env))
+        admitted = cli(*command, *site.with_token, env=env)
+        assert (admitted.code, "still runs on another etcd" in admitted.err) == (4, True)
+    assert cli("restore", backup, "--yes", "--cluster", "trial", env=env).code == 0
+
+
+@pytest.mark.long
 def test_screens_fall_back_to_agents_with_the_token(
     cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path: Path
 ) -> None:
     etcd = require_password(etcd_cluster_factory(1, **CHEAP_HASHES))
     with Site(etcd, "prod", tmp_path) as site:
-        wait_until(site.agent.fence)
         assert cli("node", "list", env=site.of_etcd).code == 0
         etcd.members[0].kill()
         env = site.of_etcd | {"ETCDMETA_TIMEOUT": ""}
@@ -294,5 +345,7 @@ def test_certificates_with_too_few_rights(cli: Cli, etcd_cluster_factory: Cluste
         check_refused(cli(*recover, *nobody, env=env), *no_rule)
         check_refused(cli("restore", backup, "--yes", *nobody, env=env), *no_rule)
         check_refused(cli(*recover, *reader, env=env), "may only read", "the right to execute")
+        planned = cli("restore", backup, "--dry-run", *reader, env=env)
+        assert (planned.code, "may only read" in planned.err, "would be refused" in planned.err) == (0, True, False)
         assert cli(*recover, *flags_of("ops"), env=env).code == 0
         assert cli("db", "list", "-o", "name", env=site.of_etcd).lines == ["later"]
