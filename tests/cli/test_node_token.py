@@ -166,6 +166,7 @@ def test_unusable_token_files(cli: Cli, site: Site, tmp_path: Path) -> None:
 
 def test_a_printed_command_has_the_token_file(cli: Cli, site: Site) -> None:
     missing = cli("node", "show", "99", *site.with_token, env=site.of_agent)
+    assert missing.code == 3
     _, *suggested = shlex.split(missing.err.split("`")[1])
     assert cli(*suggested, env=site.of_agent).code == 0
 
