@@ -1,6 +1,7 @@
 """From a state of a real etcd to its metrics and alerts. The table of troubles has its own tests."""
 
 import time
+from dataclasses import replace
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -154,6 +155,8 @@ def test_etcd_that_is_not_compacted(etcd_cluster_factory, monkeypatch):
 def test_expiry_is_that_of_the_certificate_in_use(etcd_cluster, etcd_store, tmp_path):
     authority = certs.Authority()
     tls = certs.write(tmp_path / "served", authority.server(expired=True), authority.pem)
+    tls = replace(tls, user_ca=tmp_path / "user-ca.pem")
+    tls.user_ca.write_bytes(certs.Authority().pem)
     client = certs.write(tmp_path / "client", authority.client(), None)
     config = AgentConfig(
         endpoints=(f"http://{etcd_cluster.endpoints[0]}",),
@@ -171,7 +174,7 @@ def test_expiry_is_that_of_the_certificate_in_use(etcd_cluster, etcd_store, tmp_
             (samples,) = (family.samples for family in families if "certificate" in family.name)
             return {s.labels["setting"]: min(99, round((s.value - time.time()) / 86400)) for s in samples}
 
-        assert days_left() == {"tls-cert": -1, "tls-client-ca": 99, "cert": 1}
+        assert days_left() == {"tls-cert": -1, "tls-client-ca": 99, "tls-user-ca": 99, "cert": 1}
         renewed = authority.server()
         certs.replace(tls.cert, renewed.cert)
         assert days_left()["tls-cert"] == -1, "the key does not fit yet"
