@@ -24,11 +24,9 @@ from etcdmeta.demo.writer import ask_node
 from etcdmeta.errors import PermissionDenied
 from etcdmeta.model.durations import DAY
 from tests.docs.pages import ROOT, CommandLine, read_blocks
-from tests.reference.guide import ETCD_USER, PASSWORDS, SECONDS, ask, find_block, install_site, start_etcd
+from tests.reference.guide import ETCD_USER, GUIDE, PASSWORDS, SECONDS, ask, find_block, install_site, start_etcd
 from tests.reference.test_secured import SecuredWriter
 from tests.store.worlds import wait_until
-
-GUIDE = (ROOT / "etcdmeta" / "docs" / "production.md").read_text()
 
 
 class Ping(BaseHTTPRequestHandler):
@@ -158,6 +156,28 @@ def test_a_certificate_of_a_node_gives_no_rights_at_etcd(tmp_path, etcd_cluster_
     of_member = site.client(site.authority / "member.pem", site.authority / "member.key")
     statuses = [ask(client, peer_port, "/version").status for client in (of_member, of_node, site.client())]
     assert statuses == [200, None, None]
+
+
+@pytest.mark.long
+def test_the_agents_answer_the_operator_on_a_node_and_on_the_own_machine(tmp_path, etcd_cluster_factory):
+    with install_site(tmp_path, etcd_cluster_factory, 1) as site:
+        [machine] = site.machines
+        site.start()
+        machine.run(find_block("config.toml <<").partition("etcdmeta health")[0])
+        backup = tmp_path / "last.backup"
+        site.operate(f"etcdmeta backup {backup}\netcdmeta db create weather")
+        assert ask(machine.as_client(), machine.node.host, "/write?db=weather", "air v=1").status == 204
+
+        def run_on_both(command):
+            line = f"XDG_CACHE_HOME={tmp_path} etcdmeta {command} --cluster prod 2>&1"
+            return [" ".join(run(line).split()) for run in (machine.run, site.administer_etcd)]
+
+        run_on_both("agent status")  # It fails unless all agents answer, and remembers them.
+        site.etcd.etcdctl("del", "--prefix", "/etcdmeta/prod/")
+        for printed in run_on_both(f"restore {backup} --dry-run"):
+            assert "the agents have generation" in printed
+        for printed in run_on_both("cluster recover --dry-run"):
+            assert "chosen" in printed
 
 
 @pytest.mark.long

@@ -42,6 +42,7 @@ PASSWORDS = {
 _PRINT_ROLES = "etcdmeta cluster init --print-roles --cluster prod"
 _PAGES = [ROOT / "etcdmeta" / "docs" / name for name in ("production.md", "backups.md")]
 _BLOCKS = [block.text for page in _PAGES for block in read_blocks(page)]
+GUIDE = _PAGES[0].read_text()
 
 
 def find_block(words: str) -> str:
@@ -140,7 +141,7 @@ class Machine:
 
 
 class InstalledSite:
-    """The authority, the etcd and the machines of one cluster. ``etcd.etcdctl`` acts as etcd's root."""
+    """The authorities, the etcd and the machines of one cluster. ``etcd.etcdctl`` acts as etcd's root."""
 
     etcd: Cluster
 
@@ -209,17 +210,34 @@ class InstalledSite:
         self.run(find_block("/CN=$name").replace("db-1.db", "desk.db").replace("/agent.", "/desk."))
 
     def client(self, *cert_and_key: Path) -> ssl.SSLContext:
-        """A client that trusts the authority."""
+        """A client that trusts the cluster's authority."""
         context = ssl.create_default_context(cafile=self.authority / "ca.pem")
         if cert_and_key:
             context.load_cert_chain(*cert_and_key)
         return context
 
     def issue(self, name: str) -> ssl.SSLContext:
-        """A client with a new certificate of the authority, which has only this name."""
+        """A client with a new certificate of the cluster's authority, which has only this name.
+
+        Its files are ``agent.pem`` and ``agent.key`` in ``authority``, until the next call.
+        """
         block = find_block("/CN=$name").replace("db-1.db.example", shlex.quote(name))
         self.run(block.replace("DNS:$name", 'DNS:"$name"').replace("CN=$name", 'CN="$name"'))
         return self.client(self.authority / "agent.pem", self.authority / "agent.key")
+
+    def issue_for_user(self, user: str) -> ssl.SSLContext:
+        """A client with a new certificate of the users' authority. Its files are ``user-NAME.pem`` and ``.key``."""
+        block = find_block("/CN=$user").replace("user=sensor", f"user={user}")
+        self.run(block.replace("/$user.", "/user-$user."))  # spares the files of etcd's root
+        return self.client(*(self.authority / f"user-{user}.{suffix}" for suffix in ("pem", "key")))
+
+    def open_terminal_at_agent(self, machine: Machine, files: str) -> CommandLine:
+        """That of a client without a password, which has the certificate ``files``.pem in ``authority``."""
+        names = {"CACERT": "ca.pem", "CERT": f"{files}.pem", "KEY": f"{files}.key"}
+        settings = {key: str(self.authority / name) for key, name in names.items()}
+        settings |= {"CONFIG": os.devnull, "ENDPOINTS": f"agents://{machine.node.agent}", "CLUSTER": "prod"}
+        settings |= {"TIMEOUT": f"{SECONDS:g}s", "USER_PASSWORD": "a-new-password"}
+        return CommandLine({f"ETCDMETA_{key}": value for key, value in settings.items()})
 
     def client_settings(self, user: str = OPERATOR) -> dict[str, str]:
         """The user's password and certificates, as keywords for `MetaStore.open` and `AgentConfig`."""

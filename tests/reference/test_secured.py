@@ -10,12 +10,14 @@ from urllib.parse import quote
 import pytest
 from influxdb import InfluxDBClient
 
+from etcdmeta import MetaStore
 from etcdmeta.demo.census import count_points
 from etcdmeta.demo.shard_files import read_shard_file
 from etcdmeta.demo.writer import Answer, Writer, ask_node
 from etcdmeta.replication.tickets import make_destination
+from tests.access.table import NODE, read_table
 from tests.agent.certs import Authority, write
-from tests.reference.guide import PASSWORDS, SECONDS, ask, find_block, install_site
+from tests.reference.guide import GUIDE, PASSWORDS, SECONDS, ask, find_block, install_site
 from tests.sizes import soak
 from tests.store.worlds import wait_until
 
@@ -72,7 +74,8 @@ def test_three_nodes_take_writes_through_a_drain_and_show_their_page(install, tm
     nodes = [machine.node for machine in site.machines]
 
     assert first.run(find_block("--user sensor")).startswith("air,city=Oslo temperature=3.5 ")
-    points = last.run(find_block("8088/read?db="))
+    last.run(find_block("/CN=$user") + find_block("8088/write?db="))
+    points = ask(last.as_client(), last.node.host, READ).text
     assert re.fullmatch(r"air,city=Oslo temperature=3\.5 \d+\nair,city=Rome temperature=14\.5 \d+\n", points)
 
     writer = SecuredWriter(first.as_client(), [node.host for node in nodes], "weather", tmp_path / "drain.points")
@@ -158,10 +161,120 @@ def test_only_nodes_reach_a_shard(install, tmp_path, allow_join):
     assert read_shard_file(file) == {OLD_POINT, "forged v=1i 2"}
 
 
+def assert_gets_nothing_at_grpc_port(terminal):
+    for command in ("db list", "node list", "user create eve --admin", "db drop weather --yes"):
+        printed = " ".join(terminal.run(f"etcdmeta {command}").split())
+        assert (terminal.exit_code, "is not allowed to" in printed) == (6, True), printed
+
+
+def assert_gets_no_points(client, host, database):
+    reads = [f"{path}?db={database}" for path in ("/read", "/measurements", "/tags", "/fields")]
+    reads += [f"/tag-values?db={database}&tag=city", f"/aggregate?db={database}&field=v&function=count"]
+    requests = [(path, None) for path in reads]
+    requests += [
+        (route.path, None if route.method == "GET" else "{}")
+        for route in read_table()
+        if route.port == NODE and route.path.startswith("/shard/") and "-entries" not in route.path  # a ShardServer's
+    ]
+    assert ("/shard/write", "{}") in requests
+    assert {path: ask(client, host, path, body).status for path, body in requests} == dict.fromkeys(dict(requests), 403)
+
+
+@pytest.mark.long
+def test_the_client_of_the_guide_writes_to_its_database_and_can_do_nothing_else(install):
+    site = install(1)
+    [machine] = site.machines
+    site.start()
+    site.operate("etcdmeta db create other")
+    create_database(site)
+    node, host = machine.as_client(), machine.node.host
+    assert ask(node, host, "/write?db=other", OLD_POINT).status == 204
+
+    machine.run(find_block("/CN=$user") + find_block("8088/write?db="))
+    points = ask(node, host, READ).text
+    assert re.fullmatch(r"air,city=Rome temperature=14\.5 \d+\n", points)
+
+    sensor = site.client(site.authority / "sensor.pem", site.authority / "sensor.key")
+
+    def send(statement, database="weather"):
+        return ask(sensor, host, f"/query?db={database}&q={quote(statement)}", "").status
+
+    for database in ("weather", "other"):
+        assert_gets_no_points(sensor, host, database)
+        assert send("DROP MEASUREMENT air", database) == 403
+    for path in ("/write?db=other", "/api/v2/write?bucket=other"):
+        assert ask(sensor, host, path, "refused v=1i 1").status == 403
+    assert send("DELETE FROM air", "other") == send("DROP SERIES FROM air", "other") == 403
+    assert send("SHOW DATABASES") == send("DROP RETENTION POLICY autogen ON weather") == 400  # not at this port
+    for path in (READ, f"{QUERY}&q=SHOW+DATABASES", "/api/v1/nodes"):
+        assert ask(sensor, machine.page, path).status == 401
+    assert_gets_nothing_at_grpc_port(site.open_terminal_at_agent(machine, "sensor"))
+
+    # The agents have a rule for the name root, and etcd has such a user.
+    named_root = site.issue_for_user("root")
+    assert_gets_no_points(named_root, host, "weather")
+    assert_gets_nothing_at_grpc_port(site.open_terminal_at_agent(machine, "user-root"))
+    root = site.client(site.authority / "root.pem", site.authority / "root.key")
+    [etcd] = site.etcd.endpoints
+    assert [ask(client, etcd, "/version").status for client in (root, sensor, named_root)] == [200, None, None]
+
+    assert ask(node, host, READ) == Answer(200, points)
+    assert ask(node, host, "/read?db=other") == Answer(200, f"{OLD_POINT}\n")
+    with site.open_store() as store:
+        assert sorted(user.name for user in store.read_consistent().users()) == ["admin", "dashboard", "sensor"]
+
+    # The guide warns that the privilege to write includes these.
+    assert ask(sensor, host, WRITE, "sea v=1i 1").status == 204
+    assert send("DELETE FROM air") == send("DROP SERIES FROM sea") == 200
+    assert ask(node, host, READ) == Answer(200, "")
+    drop_policy = f"{QUERY}&q={quote('DROP RETENTION POLICY autogen ON weather')}"
+    assert ask(site.client(), machine.page, drop_policy, "", user="sensor").status == 200
+    with site.open_store() as store:
+        assert list(store.read_consistent().database("weather").policies()) == []
+
+
+@pytest.mark.long
+def test_a_certificate_reads_only_by_a_rule_and_then_sees_no_token(install):
+    site = install(1)
+    [machine] = site.machines
+    name, pattern = re.search(r'such as `(\S+)` instead, and add `allow-read = "(.+?)"`', GUIDE).groups()
+    machine.configure({"allow-read": pattern})
+    destination = f"http://me:t0ken@127.0.0.1:{machine.database_port}"
+    site.start()
+    with site.open_store() as store:
+        store.create_database("weather")
+        store.query(f"CREATE SUBSCRIPTION alerts ON weather.autogen DESTINATIONS ALL '{destination}'")
+    host = machine.node.host
+    assert ask(machine.as_client(), host, WRITE, OLD_POINT).status == 204
+
+    stranger = site.issue("stranger.example")
+    terminal = site.open_terminal_at_agent(machine, "agent")
+    assert_gets_no_points(stranger, host, "weather")
+    assert ask(stranger, host, WRITE, OLD_POINT).status == 403
+    assert_gets_nothing_at_grpc_port(terminal)
+
+    assert ask(site.issue(name), host, READ) == Answer(200, f"{OLD_POINT}\n")
+    assert "weather" in terminal.run("etcdmeta db list")
+    terminal.run("etcdmeta user create eve --admin")
+    assert terminal.exit_code == 6
+
+    def read_destinations(endpoints):
+        files = {"cacert": "ca.pem", "cert": "agent.pem", "key": "agent.key"}
+        tls = {key: str(site.authority / file) for key, file in files.items()}
+        with MetaStore.open(endpoints, cluster="prod", timeout=SECONDS, **tls) as store:
+            [subscription] = store.read_consistent().policy("weather").subscriptions()
+        return list(subscription.destinations)
+
+    assert read_destinations(f"agents://{machine.node.agent}") == [destination.replace("me:t0ken", "…")]
+    site.etcd.etcdctl("user", "add", name, "--no-password")
+    site.etcd.etcdctl("user", "grant-role", name, "etcdmeta-prod-reader")
+    assert read_destinations(site.endpoints) == [destination]
+
+
 @pytest.mark.long
 def test_rights_of_clients(install):
     site = install(2)
-    limited, unlimited = site.machines
+    limited, default = site.machines
     limited.configure({"allow-read": "*.app.example", "allow-execute": "*.ops.example"})
     site.start()
     create_database(site)
@@ -170,7 +283,8 @@ def test_rights_of_clients(install):
         client = site.issue(name)
         return ask(client, machine.node.host, READ).status, ask(client, machine.node.host, WRITE, OLD_POINT).status
 
-    assert try_both("stranger.example", unlimited) == (200, 403)
+    assert try_both("stranger.example", default) == (403, 403)
+    assert try_both("reader.app.example", default) == (403, 403)
     assert try_both("stranger.example", limited) == (403, 403)
     assert try_both("reader.app.example", limited) == (200, 403)
     assert try_both("alice.ops.example", limited) == (200, 204)
@@ -190,7 +304,7 @@ def test_rights_of_clients(install):
     login = f"&u=sensor&p={quote(PASSWORDS['sensor'])}"
     assert ask(browser, limited.page, WRITE + login, "air v=2i 2").status == 204
     assert ask(browser, limited.page, WRITE + login, "malformed").status == 400
-    assert ask(limited.as_client(), unlimited.node.host, READ) == Answer(200, f"{OLD_POINT}\nair v=2i 2\n")
+    assert ask(limited.as_client(), default.node.host, READ) == Answer(200, f"{OLD_POINT}\nair v=2i 2\n")
 
     delete_old = f"{QUERY}&q={quote('DELETE FROM air WHERE time = 1')}"
     reader = site.issue("reader.app.example")
@@ -200,9 +314,9 @@ def test_rights_of_clients(install):
     assert ask(browser, limited.page, f"{QUERY}&q=DROP+MEASUREMENT+air", "", user="sensor").status == 403
     assert OLD_POINT in ask(reader, limited.node.host, READ).text
     assert ask(site.issue("alice.ops.example"), limited.node.host, delete_old, "").status == 200
-    assert ask(reader, unlimited.node.host, READ) == Answer(200, "air v=2i 2\n")
+    assert ask(default.as_client(), default.node.host, READ) == Answer(200, "air v=2i 2\n")
     assert ask(browser, limited.page, f"{QUERY}&q=DROP+SERIES+FROM+air", "", user="sensor").status == 200
-    assert ask(reader, unlimited.node.host, READ) == Answer(200, "")
+    assert ask(default.as_client(), default.node.host, READ) == Answer(200, "")
     with site.open_store() as store:
         actors = [entry.actor for entry in store.history(commands=["finish deletion"])]
     assert actors == [
@@ -258,13 +372,15 @@ def test_a_user_drops_several_hosts_in_one_request(install):
 @pytest.mark.long
 @pytest.mark.soak
 def test_renewed_certificates_need_no_restart(install):
-    """With a new authority, too, so that no connection can succeed with an old file on either side."""
+    """With new authorities, too, so that no connection can succeed with an old file on either side."""
     site = install(2)
     site.start()
     create_database(site)
     first, second = site.machines
     earlier = first.as_client()
     write_to_all_owners(earlier, first, OLD_POINT)
+    earlier_user = site.issue_for_user("sensor")
+    earlier_user.check_hostname, earlier_user.verify_mode = False, ssl.CERT_NONE
 
     site.create_authority()
     for machine in site.machines:
@@ -273,7 +389,9 @@ def test_renewed_certificates_need_no_restart(install):
     for number, machine in enumerate(site.machines, 2):
         write_to_all_owners(site.issue("db-9.db.example"), machine, f"air v=1i {number}")
         assert ask(site.client(), machine.page, WRITE, f"login v=1i {number}", user="sensor").status == 204
-    assert ask(first.as_client(), second.node.host, READ).text.count("\n") == 5
+        assert ask(site.issue_for_user("sensor"), machine.node.host, WRITE, f"user v=1i {number}").status == 204
+    assert ask(first.as_client(), second.node.host, READ).text.count("\n") == 7
+    assert ask(earlier_user, second.node.host, WRITE, OLD_POINT).status is None
     earlier.check_hostname, earlier.verify_mode = False, ssl.CERT_NONE  # so it is the node that refuses
     assert ask(earlier, second.node.host, READ).status is None
 
