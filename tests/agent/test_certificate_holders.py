@@ -125,8 +125,10 @@ def test_no_call_of_a_reader_shows_a_secret(site):
 
 
 def test_hidden_secrets_do_not_get_into_a_recovery_unnoticed(site, tmp_path):
-    site.subscribe("kept")
     node, reader = site.start(), site.cluster.client("a.app.example")
+    assert list(site.connect(node, reader).Fetch(pb.FetchRequest(last_good=True), timeout=TIMEOUT))
+    site.subscribe("kept")
+    node.store.read_consistent()
     with pytest.raises(grpc.RpcError, match="may only read"):
         list(site.connect(node, reader).Fetch(pb.FetchRequest(last_good=True), timeout=TIMEOUT))
     site.open(node, reader, cache_file=tmp_path / "reader.cache").close()

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from google.protobuf.message import DecodeError
 
 from etcdmeta.model.names import mask_destination
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.pb import records_pb2
 from etcdmeta.rpc.pb import agent_pb2 as pb
 
@@ -33,6 +34,12 @@ def hide_secrets(method: str, response: bytes) -> bytes:
         if _SUBSCRIPTION_KEY.search(record.key):
             record.value = _hide_in_value(record.value)
     return message.SerializeToString()
+
+
+def has_secrets(snapshot: Snapshot) -> bool:
+    policies = (policy for database in snapshot.databases() for policy in database.policies())
+    urls = (url for policy in policies for each in policy.subscriptions() for url in each.destinations)
+    return any(mask_destination(url) != url for url in urls)
 
 
 def _list_records(message: _Response) -> Iterator[pb.Record]:
