@@ -5,8 +5,9 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import partial
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -33,11 +34,12 @@ class Answer(NamedTuple):
         return self.text if self.status is None else f"{self.status} {self.text}".strip()
 
 
-def ask_node(host: str, path: str, body: str | None = None, *, timeout: float) -> Answer:
-    """POST with a body, otherwise GET."""
+def ask_node(host: str, path: str, body: str | None = None, *, timeout: float, token: str = "") -> Answer:
+    """POST with a body, otherwise GET. ``token``: that of a node."""
+    method, content = ("GET", None) if body is None else ("POST", body.encode())
     try:
         with closing(HTTPConnection(host, timeout=timeout)) as connection:
-            connection.request("GET" if body is None else "POST", path, None if body is None else body.encode())
+            connection.request(method, path, content, {"Authorization": f"Bearer {token}"} if token else {})
             with connection.getresponse() as response:
                 text = response.read().decode(errors="replace")
                 return Answer(response.status, text, offers_selections=response.getheader("X-Selects") == "true")
@@ -67,6 +69,8 @@ class Writer:
         seed: int = 0,
     ) -> None:
         self.hosts = hosts
+        self.ask: Callable[[str, str, str], Answer] = partial(ask_node, timeout=timeout)
+        """Posts a body to a host and a path. It may be replaced at any time, for nodes that want credentials."""
         self.log = log
         self.acknowledged = 0
         self.unacknowledged = 0
@@ -77,7 +81,6 @@ class Writer:
         self._ages = ages
         self._batch = batch
         self._interval = interval
-        self._timeout = timeout
         self._random = random.Random(seed)
         self._acknowledged_at: float | None = None
         self._progress = threading.Condition()
@@ -124,7 +127,7 @@ class Writer:
     def _post(self, lines: str) -> str:
         """Returns the error, if any."""
         host = self._random.choice(self.hosts)
-        answer = ask_node(host, self._path, lines, timeout=self._timeout)
+        answer = self.ask(host, self._path, lines)
         return "" if answer.status == HTTPStatus.NO_CONTENT else f"{host}: {answer}"
 
     def _run(self) -> None:

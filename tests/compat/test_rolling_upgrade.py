@@ -1,12 +1,14 @@
 """Agents and nodes of the real previous release are replaced by today's, one by one, while clients write."""
 
 import os
+import shlex
 import subprocess
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
@@ -15,12 +17,16 @@ import pytest
 
 from etcdmeta import MetaStore, admin, new_operation_id
 from etcdmeta.commands.custom_record import SetRecord
+from etcdmeta.commands.replication import MarkMissedWrites
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.demo.writer import Writer, ask_node
 from etcdmeta.errors import OutcomeUnknown, Unavailable
 from etcdmeta.model.durations import DAY
+from etcdmeta.store.token_file import read_token
 from etcdmeta.testing.stores import make_certificates
 from etcdmeta.version import PREVIOUS_RELEASE, __version__
+from tests.docs.pages import ROOT, read_blocks
+from tests.reference import guide
 from tests.store.worlds import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("previous release")]
@@ -28,14 +34,16 @@ pytestmark = [pytest.mark.long, pytest.mark.xdist_group("previous release")]
 PREVIOUS_COMMIT = "f5efad2d"
 SECONDS = 120
 ASKS_FOR_UPGRADE = "the upgrade is not finished"
+PATIENT_NODE = str(Path(__file__).with_name("patient_node.py"))
 
 
 class Release(NamedTuple):
     version: str
     python: str
+    source: Path
 
 
-TODAY = Release(__version__, sys.executable)
+TODAY = Release(__version__, sys.executable, ROOT)
 
 
 @pytest.fixture(scope="module")
@@ -43,13 +51,13 @@ def previous(tmp_path_factory):
     """It is installed as its README says, with the libraries that it has locked."""
     folder = tmp_path_factory.mktemp("previous")
     archive = ["git", "archive", PREVIOUS_COMMIT, ":!tests"]
-    found = subprocess.run(archive, cwd=Path(__file__).parents[2], capture_output=True, check=False)
+    found = subprocess.run(archive, cwd=ROOT, capture_output=True, check=False)
     if found.returncode:
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("needs the history: git fetch --unshallow")
     subprocess.run(["tar", "-x"], cwd=folder, input=found.stdout, check=True)
     environ = {name: value for name, value in os.environ.items() if name not in ("SSL_CERT_FILE", "XDG_CACHE_HOME")}
     subprocess.run([folder / "scripts/venv", "--no-dev"], env=environ | {"PYTHON": sys.executable}, check=True)
-    return Release(PREVIOUS_RELEASE, str(folder / ".venv/bin/python"))
+    return Release(PREVIOUS_RELEASE, str(folder / ".venv/bin/python"), folder)
 
 
 class Site:
@@ -64,7 +72,7 @@ class Site:
         node.stop()
         place = "--data-dir", node.folder.name, "--host", node.host, "--listen", node.agent, "--ttl", "60s"
         settings = self._settings | ({"ETCDMETA_ENDPOINTS": ""} if "--join" in self.flags[node] else {})
-        node.launch([release.python, "-m", *self._program, *place, *self.flags[node]], node.folder.parent, **settings)
+        node.launch([release.python, *self._program, *place, *self.flags[node]], node.folder.parent, **settings)
 
     def start(self, node, release):
         self.launch(node, release)
@@ -134,8 +142,8 @@ def test_agents(previous, etcd_cluster_factory, tmp_path):
     etcd.enable_auth("correct-horse")
     files = {"cacert": str(tls.ca), "cert": str(tls.cert), "key": str(tls.key)}
     access = {"endpoints": f"https://{etcd.endpoints[0]}", "user": "root", "password": "correct-horse", **files}
-    program = "etcdmeta", "agent", "run", f"--tls-cert={tls.cert}", f"--tls-key={tls.key}", f"--tls-client-ca={tls.ca}"
-    program += "--allow-join=etcdmeta-test", "--allow-execute=etcdmeta-test"
+    program = "-m", "etcdmeta", "agent", "run", f"--tls-cert={tls.cert}", f"--tls-key={tls.key}"
+    program += f"--tls-client-ca={tls.ca}", "--allow-join=etcdmeta-test", "--allow-execute=etcdmeta-test"
     with reference_nodes(3, tmp_path) as agents, MetaStore.open(**access, timeout=SECONDS) as store:
         site = Site(agents, store, program, access)
         first, second, third = agents
@@ -167,21 +175,41 @@ def test_agents(previous, etcd_cluster_factory, tmp_path):
         assert [node.weight for node in snapshot.nodes()] == [1, 2, 1]
 
 
-def test_nodes(previous, etcd_cluster, etcd_prefix, tmp_path):
-    """Each restart follows the manual. In between, nodes of both releases delete, move and catch up."""
-    access = {"endpoints": etcd_cluster.endpoints[0], "cluster": etcd_prefix}
+def list_marks(store):
+    """The marks in the ledger, each as the id of the marked node and a summary."""
+    entries = store.history(commands=[MarkMissedWrites.NAME], limit=None)
+    return [(entry.result["node_id"], entry.summary) for entry in entries if entry.changed]
+
+
+def test_nodes(previous, etcd_cluster_factory, tmp_path):
+    """On loopback without TLS, beside an etcd with a password, so the nodes get tokens. Only a stopped one is marked.
+
+    Each restart follows the manual. In between, nodes of both releases delete, move and catch up.
+    """
+    etcd = etcd_cluster_factory(1, extra_args=["--bcrypt-cost=4"])
+    etcd.enable_auth("correct-horse")
+    access = {"endpoints": etcd.endpoints[0], "user": "root", "password": "correct-horse"}
     with reference_nodes(3, tmp_path) as nodes, MetaStore.open(**access, timeout=SECONDS) as store:
-        site = Site(nodes, store, ("etcdmeta.reference",), access)
+        site = Site(nodes, store, (PATIENT_NODE,), access)
         first, second, third = nodes
         for node in nodes:
             site.start(node, previous)
             node.wait_until_ready()
         store.create_database("metrics", replicas=2, shards_per_group=3)
+        writer = Writer(
+            [node.host for node in nodes], "metrics", tmp_path / "cpu.log", ages=(0, 8 * DAY), interval=0.25
+        )
+        as_stranger = writer.ask = partial(ask_node, timeout=SECONDS)
+        marks_of_stopped_nodes = []
 
         def ask(node, path, body=None):
-            answer = ask_node(node.host, path, body, timeout=SECONDS)
+            answer = writer.ask(node.host, path, body)
             assert answer.is_success, answer
             return answer.text
+
+        def probe_between_nodes():
+            """400 is for the missing ticket, so that request was admitted."""
+            return [as_stranger(node.host, "/shard/read").status for node in nodes]
 
         def check_points():
             expected = set(writer.log.read_text().splitlines())
@@ -191,21 +219,41 @@ def test_nodes(previous, etcd_cluster, etcd_prefix, tmp_path):
                 assert len(found) == len(set(found))
                 assert {line.split(",")[0] for line in found} == {"cpu"}
 
-        def restart(node, release):
-            assert admin.ok_to_stop(store, node.id, wait=True, timeout=SECONDS).ok
-            admin.start_maintenance(store, node.id, duration="30m")
-            node.stop()
+        def write_from_each_to_each():
+            """These series are in all shards of a group."""
+            for node in nodes:
+                ask(node, "/write?db=metrics", "\n".join(f"gone,host=h{n} n=1 {time.time_ns()}" for n in range(20)))
+            assert list_marks(store) == marks_of_stopped_nodes
+
+        @contextmanager
+        def stopping(node):
+            """The block stops the node, and starts it again."""
+            assert list_marks(store) == marks_of_stopped_nodes
+            yield
+            node.wait_until_ready()
+            writer.wait_for_more(1)  # A write that began while the node was down has ended.
+            marks = list_marks(store)[len(marks_of_stopped_nodes) :]
+            assert {node_id for node_id, _ in marks} <= {node.id}, marks
+            marks_of_stopped_nodes.extend(marks)
+            admin.end_maintenance(store, node.id, wait=True, timeout=SECONDS)
+
+        def miss_writes(node):
             writer.wait_for_more(20)
             other = next(each for each in nodes if each is not node)
             ask(other, "/query?db=metrics&q=DROP+MEASUREMENT+gone", "")  # The stopped node has some of these points.
-            site.start(node, release)
-            node.wait_until_ready()
-            admin.end_maintenance(store, node.id, wait=True, timeout=SECONDS)
-            check_points()
-            ask(node, "/write?db=metrics", "\n".join(f"gone,host=h{n} n=1 {time.time_ns()}" for n in range(20)))
 
-        hosts = [node.host for node in nodes]
-        with Writer(hosts, "metrics", tmp_path / "cpu.log", ages=(0, 8 * DAY), interval=0.25) as writer:
+        def restart(node, release):
+            assert admin.ok_to_stop(store, node.id, wait=True, timeout=SECONDS).ok
+            admin.start_maintenance(store, node.id, duration="30m")
+            with stopping(node):
+                node.stop()
+                miss_writes(node)
+                site.start(node, release)
+            check_points()
+            write_from_each_to_each()
+            assert probe_between_nodes() == [400, 400, 400]
+
+        with writer:
             writer.wait_for_more(30)
             restart(first, TODAY)
             shard = next(each for each in next(store.snapshot().groups()).shards if not each.owner(first.id))
@@ -218,10 +266,89 @@ def test_nodes(previous, etcd_cluster, etcd_prefix, tmp_path):
             site.check_that_the_upgrade_waits()
             restart(third, TODAY)
             restart(first, TODAY)
-            site.finish_the_upgrade(third, previous)
-            third.wait_until_ready()
-            admin.end_maintenance(store, third.id, wait=True, timeout=SECONDS)
+            writer.ask = partial(as_stranger, token=read_token(first.folder / "agent" / "token"))  # An upgrade step.
+            writer.wait_for_more(1)
+            with stopping(third):
+                site.finish_the_upgrade(third, previous)
+            wait_until(lambda: probe_between_nodes() == [403, 403, 403], "the nodes ask for a token", SECONDS)
+            assert [as_stranger(node.host, "/write?db=metrics", "stray n=1").status for node in nodes] == [403] * 3
+            write_from_each_to_each()
             writer.wait_for_more(20)
         ask(first, "/query?db=metrics&q=DROP+MEASUREMENT+gone", "")
         assert admin.verify_shards(store, timeout=SECONDS).is_complete
         check_points()
+        assert list_marks(store) == marks_of_stopped_nodes != []
+
+
+def install_as_in_the_guide(machine, release):
+    """With the commands of that release's production.md."""
+    blocks = [block.text for block in read_blocks(release.source / "etcdmeta" / "docs" / "production.md")]
+    for words in ("/CN=$name", "install -d -m 755 /etc/etcdmeta", "agent.toml <<", "node.conf"):
+        [block] = [text for text in blocks if words in text]
+        machine.run(block.replace("/opt/etcdmeta/current/bin/python -m etcdmeta.reference", "$RELEASE"))
+
+
+def test_nodes_with_tls_and_passwords(previous, etcd_cluster_factory, tmp_path):
+    """The cluster of the previous release's guide gets no mark at all. Nobody writes while a node is down."""
+    with guide.install_site(tmp_path, etcd_cluster_factory, 2) as site, site.open_store() as store:
+        machines = site.machines
+        as_sensor = partial(guide.ask, site.client(), user="sensor")
+        without_rule = site.issue("reader.example")
+        writer = Writer([], "weather", tmp_path / "air.log")
+        writer.ask = as_sensor
+
+        def start(machine, release, options=""):
+            file = machine.etc / "agent.env"
+            variables = dict(line.split("=", 1) for line in file.read_text().splitlines())
+            variables |= {"RELEASE": shlex.join([release.python, PATIENT_NODE]), "ETCDMETA_AGENT_OPTIONS": options}
+            file.write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
+            machine.start()
+
+        def check_clients():
+            """Both nodes own every shard, so each write reaches the other one."""
+            for machine in machines:
+                writer.hosts = [machine.page]
+                assert writer.write(), writer.last_error
+            assert list_marks(store) == []
+            groups = store.read_consistent().groups()
+            assert {len(shard.serving_owners()) for group in groups for shard in group.shards} == {2}
+            expected = sorted(writer.log.read_text().splitlines())
+            for machine in machines:
+                answer = guide.ask(without_rule, machine.node.host, "/read?db=weather")
+                assert (answer.status, sorted(answer.text.splitlines())) == (200, expected)
+                assert guide.ask(without_rule, machine.node.host, "/write?db=weather", "air n=1").status == 403
+                assert guide.ask(site.client(), machine.page, "/write?db=weather", "air n=1").status == 401
+
+        for machine in machines:
+            install_as_in_the_guide(machine, previous)
+            machine.configure({"allow-read": "*"})  # An upgrade step.
+            start(machine, previous, "--http-auth")
+        for machine in machines:
+            machine.node.wait_until_ready()
+        store.create_user("admin", guide.PASSWORDS["admin"], admin=True)
+        store.wait_for(lambda snapshot: all(snapshot.is_live(machine.node.id) for machine in machines), SECONDS)
+        store.create_database("weather", replicas=2)
+        store.create_user("sensor", guide.PASSWORDS["sensor"])
+        store.grant("sensor", "weather", "write")
+        for machine in machines:
+            write_nothing = partial(as_sensor, machine.page, "/write?db=weather", "")
+            wait_until(lambda ask=write_nothing: ask().is_success, "the node knows the grant", SECONDS)
+        check_clients()
+
+        for machine in machines:
+            assert admin.ok_to_stop(store, machine.node.id, wait=True, timeout=SECONDS).ok
+            admin.start_maintenance(store, machine.node.id, duration="30m")
+            machine.node.stop()
+            start(machine, TODAY)  # Without --http-auth, which is the other step.
+            machine.node.wait_until_ready()
+            admin.end_maintenance(store, machine.node.id, wait=True, timeout=SECONDS)
+            assert store.latest().liveness(machine.node.id).version == TODAY.version
+            check_clients()
+
+        writer.hosts = [machine.page for machine in machines]
+        with writer:
+            writer.wait_for_more(20)
+            site.operate("etcdmeta cluster upgrade --yes")
+            writer.wait_for_more(50)
+        assert writer.unacknowledged == 0, writer.last_error
+        check_clients()
