@@ -10,8 +10,8 @@ client authority
 plaintext             Every client may do everything. Rules would have no effect and are refused.
 ====================  ============================================================================================
 
-Without mutual TLS, either only this machine can connect (loopback), or ``--insecure`` was given. Before these checks,
-the agent may then ask for a node's token (`etcdmeta.agent.node_tokens`).
+Without mutual TLS, either only this machine can connect (loopback), or ``--insecure`` was given. In place of these
+checks, the agent may then ask for a node's token (`etcdmeta.agent.node_tokens`).
 """
 
 from __future__ import annotations
@@ -53,6 +53,9 @@ class Access(NamedTuple):
     """Raises an error once the access has ended. None if no change of the metadata can end it."""
 
 
+FULL_ACCESS = Access("", frozenset(Right), sees_secrets=True)
+
+
 class CertificateAuthorizer:
     """Decides which client may call which method, by `Rules` for the names in the client's certificate."""
 
@@ -74,7 +77,7 @@ class CertificateAuthorizer:
         `Unavailable`.
         """
         if self._tls is None:
-            return _FULL_ACCESS
+            return FULL_ACCESS
         certificate = find_certificate(context)
         if certificate is None:
             return self._check_anonymous(method, METHOD_RIGHTS[method])
@@ -151,9 +154,6 @@ class CertificateAuthorizer:
             else "start the agent with --tls-client-ca FILE, so that clients can show certificates; "
             f"--allow-{right.value} '*' would allow it to everybody",
         )
-
-
-_FULL_ACCESS = Access("", frozenset(Right), sees_secrets=True)
 
 
 def _check_rules_have_effect(rules: Rules, tls: ServerTls | None) -> None:

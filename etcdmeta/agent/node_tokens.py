@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 
 from etcdmeta.agent.datadir import hash_secret
-from etcdmeta.errors import AccessRefused, Unauthenticated, Unavailable, WaitTimedOut
+from etcdmeta.errors import EtcdMetaError, Unauthenticated, Unavailable
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.store import MetaStore
@@ -48,21 +48,29 @@ class CacheRefresh:
 
     def __init__(self, store: Callable[[], MetaStore]) -> None:
         self._store = store
-        self._reading: asyncio.Task[Snapshot] | None = None
+        self._reading: asyncio.Task[bool] | None = None
 
     async def run(self) -> None:
         """Returns when the cache has all that was committed before this call. Raises `Unavailable`."""
-        try:
-            if self._reading is not None and not self._reading.done():  # It may have begun too early.
-                await asyncio.shield(self._reading)
-            if self._reading is None or self._reading.done():
-                self._reading = asyncio.create_task(run_in_thread(self._store().read_consistent))
-            await asyncio.shield(self._reading)
-        except (Unavailable, WaitTimedOut, AccessRefused) as error:  # It names etcd, and the client may be a stranger.
+        # Unlike awaiting the task, `asyncio.wait` does not cancel it for the others if this client leaves.
+        if self._reading is not None and not self._reading.done():  # It may have begun too early.
+            await asyncio.wait([self._reading])
+        if self._reading is None or self._reading.done():
+            self._reading = asyncio.create_task(self._try_to_read())
+        reading = self._reading
+        await asyncio.wait([reading])
+        if not reading.result():
             raise Unavailable(
                 "this agent does not know the caller as a node, and cannot ask etcd whether it has joined",
                 remedy="check the token or certificate, try again, or see `etcdmeta health`",
-            ) from error
+            )
+
+    async def _try_to_read(self) -> bool:
+        try:
+            await run_in_thread(self._store().read_consistent)
+        except EtcdMetaError:  # It names etcd, and the client may be a stranger.
+            return False
+        return True
 
 
 class NodeTokens:
@@ -103,11 +111,9 @@ class NodeTokens:
         if any(hmac.compare_digest(token, self._own()) for token in tokens):
             return TokenHolder.THIS_NODE
         hashes, store = {hash_secret(bytes.fromhex(token)) for token in tokens}, self._store()
-        # A restored etcd may have lost the node whose token the operator uses for the recovery.
+        # A restored etcd may have lost a node, which must join again, or whose token the operator uses.
         return (
-            _find_in(store.latest(), hashes)
-            or _find_in(store.internal.last_good_snapshot(), hashes)
-            or TokenHolder.STRANGER
+            _find_in(store.latest(), hashes) or _find_in(store.internal.lost_snapshot(), hashes) or TokenHolder.STRANGER
         )
 
 

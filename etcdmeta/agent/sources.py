@@ -374,14 +374,11 @@ class FallbackStrategy:
             try:
                 deadline = time.monotonic() + PEER_STATUS_TIMEOUT_SECONDS
                 status = peer.call("Status", pb.StatusRequest(), deadline=deadline, endpoint=peer.endpoints[0])
-                if not (status.freshness.live and status.freshness.source == pb.Freshness.ETCD):
-                    problems.append(f"{address} does not reach etcd either")
-                elif status.hides_secrets:  # The cache would lack them even after the return to etcd.
-                    problems.append(f"{address} does not take this agent's certificate for a node's; see --allow-join")
-                else:
+                if status.freshness.live and status.freshness.source == pb.Freshness.ETCD:
                     self._use_peer(peer)
                     return peer
                 answers.append(status)
+                problems.append(f"{address} does not reach etcd either")
             except EtcdMetaError as error:
                 problems.append(describe_failure(address, error))
             peer.close()

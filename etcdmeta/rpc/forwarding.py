@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 
 VIA_KEY = "etcdmeta-via"
-"""Metadata key. The value is a list of addresses, separated by commas."""
+"""Metadata key. The value is a list of addresses, separated by commas. An agent without an address sends it empty."""
 MAX_HOPS = 2
 """Number of agents that may forward a call."""
 
@@ -60,14 +60,18 @@ def read_via(metadata: Iterable[tuple[str, str | bytes]] | None) -> tuple[str, .
     return ()
 
 
-def via_metadata(own_address: str) -> tuple[tuple[str, str], ...]:
+def is_from_agent(metadata: Iterable[tuple[str, str | bytes]] | None) -> bool:
+    return any(key == VIA_KEY for key, _ in metadata or ())
+
+
+def via_metadata(own_address: str | None) -> tuple[tuple[str, str], ...]:
     """Returns the metadata for a call to another agent.
 
-    ``own_address`` is empty if this process is not an agent, or does not have an address yet.
+    ``own_address`` is None if this process is not an agent, and empty if it does not have an address yet.
     """
     call = current_forwarded_call()
     via = (*(() if call is None else call.via), *([escape_address(own_address)] if own_address else []))
-    return ((VIA_KEY, ",".join(via)),) if via else ()
+    return ((VIA_KEY, ",".join(via)),) if via or own_address is not None else ()
 
 
 def escape_address(address: str) -> str:

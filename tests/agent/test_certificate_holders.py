@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from etcdmeta import MetaStore, errors
-from etcdmeta.agent import Rules
+from etcdmeta.agent import Agent, AgentConfig, Rules
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.backup.sources import read_source
 from etcdmeta.records import keys
@@ -137,19 +137,35 @@ def test_hidden_secrets_do_not_get_into_a_recovery_unnoticed(site, tmp_path):
     assert not read_source(node.config.data_dir / "picture.cache", site.rig.name).warning
 
 
+def test_an_agent_that_may_only_read_gets_whole_records_or_none(site):
+    node = site.start()
+    files = certs.write(site.rig.folder / "reader", site.cluster.client("a.app.example"), None)
+    tls = {"cacert": str(site.tls.client_ca), "cert": str(files.cert), "key": str(files.key)}
+    config = AgentConfig(join=(node.address,), listen="127.0.0.1:0", cluster=site.rig.name, timeout=TIMEOUT, **tls)
+    with Agent(config) as agent:
+        site.subscribe("kept")
+        wait_until(lambda: "may only read" in str(agent.store.freshness().problem), agent.store.freshness)
+        assert not any(
+            policy.subscriptions() for view in agent.store.latest().databases() for policy in view.policies()
+        )
+    with pytest.raises(errors.PermissionDenied, match="may only read"), Agent(config):
+        pass
+
+
 @pytest.mark.long
-def test_an_agent_follows_no_peer_that_hides_the_secrets(site, proxy_factory):
+def test_an_agent_follows_a_peer_only_until_that_would_hide_a_secret(site, proxy_factory):
     own = certs.write(site.rig.folder / "peer", site.cluster.client("127.0.0.1", "peer.example"), site.cluster.pem)
     site.start(tls=own, rules=Rules(read=("*",), join=("peer.example",)))
     link = proxy_factory(site.rig.endpoints[0])
     node = site.start(endpoints=(link.address,), sync=False, reconnect_delay=0.1)
     link.cut()
+    site.rig.store.create_database("metrics", replicas=1)
+    wait_until(lambda: node.store.latest().find_database("metrics") and node.store.internal.follows_peer)
     site.subscribe("kept")
-    with pytest.raises(errors.Unavailable, match="--allow-join"):
-        node.store.strategy._choose_peer()
+    wait_until(lambda: node.store.freshness().state != "live")
     link.heal()
-    wait_until(lambda: node.store.freshness().state == "live")
-    assert list_destinations(node.store) == [DESTINATIONS]
+    wait_until(lambda: node.store.latest().policy("metrics").subscriptions(), node.store.freshness)
+    assert [each.destinations for each in node.store.latest().policy("metrics").subscriptions()] == [DESTINATIONS]
 
 
 # --- When access ends

@@ -7,10 +7,12 @@ from http.client import HTTPConnection
 from unittest.mock import patch
 
 import pytest
+from aiohttp.test_utils import make_mocked_request
 
 from etcdmeta import MetaStore, errors
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.agent.datadir import NodeIdentity
+from etcdmeta.agent.http.forward import DataForwarder
 from etcdmeta.agent.sources import PEERS_ENDPOINT
 from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.node.wire.client import KnownPeers, NodeClient
@@ -39,6 +41,13 @@ def add_member(rig):
     """Returns the id and the token of a node that does not run."""
     identity = NodeIdentity()
     return rig.store.join_node(rig.reserve_address(), identity.secret_hash).id, identity.token
+
+
+def write_token(folder, token):
+    file = folder / "token"
+    file.touch(0o600)
+    file.write_text(token)
+    return file
 
 
 def ask_for_shard(node, token):
@@ -101,9 +110,7 @@ def test_the_removal_of_a_node_revokes_its_token(rig, tmp_path, caplog):
     [node] = rig.start_nodes(1, config=CREDENTIALS)
     shard = rig.create_shard(replicas=1)
     node_id, token = add_member(rig)
-    file = tmp_path / "token"
-    file.touch(0o600)
-    file.write_text(token)
+    file = write_token(tmp_path, token)
     with MetaStore.open(f"agent://{node.address}", cluster=rig.name, token_file=file, timeout=TIMEOUT) as store:
         rig.store.remove_node(node_id)
         wait_until(lambda: "was removed" in str(store.freshness().problem), store.freshness)
@@ -129,9 +136,7 @@ def test_the_removal_of_a_node_revokes_its_token(rig, tmp_path, caplog):
 def test_a_delegating_agent_outlasts_the_node_whose_token_it_has_joined_with(rig, tmp_path):
     [node] = rig.start_nodes(1, config=CREDENTIALS)
     sponsor_id, token = add_member(rig)
-    file = tmp_path / "token"
-    file.touch(0o600)
-    file.write_text(token)
+    file = write_token(tmp_path, token)
     place = {"data_dir": tmp_path / "delegating", "host": rig.reserve_address(), "listen": "127.0.0.1:0"}
     config = AgentConfig(
         join=(node.address,), delegate=True, token_file=file, cluster=rig.name, timeout=TIMEOUT, **place
@@ -140,6 +145,20 @@ def test_a_delegating_agent_outlasts_the_node_whose_token_it_has_joined_with(rig
         rig.store.remove_node(sponsor_id)
         node.store.read_consistent()
         assert agent.store.create_database("after").name == "after"
+
+
+@pytest.mark.long
+def test_a_running_agent_remembers_the_token_of_a_node_that_etcd_has_lost(etcd_cluster_factory, tmp_path):
+    etcd, identity = etcd_cluster_factory(1), NodeIdentity()
+    file = write_token(tmp_path, identity.token)
+    place = {"data_dir": tmp_path / "a", "host": "a:1", "listen": "127.0.0.1:0", "endpoints": tuple(etcd.endpoints)}
+    with Agent(AgentConfig(timeout=TIMEOUT, reconnect_delay=0.1, **place, **CREDENTIALS)) as agent:
+        etcd.snapshot(tmp_path / "etcd.snapshot")
+        node_id = agent.store.join_node("b:1", identity.secret_hash).id
+        etcd.restore(tmp_path / "etcd.snapshot")
+        wait_until(lambda: agent.store.latest().find_node(node_id) is None)
+        with MetaStore.open(f"agent://{agent.address}", token_file=file, timeout=TIMEOUT) as store:
+            assert store.snapshot().find_node(node_id) is None
 
 
 @pytest.mark.parametrize("damage", ["deleted", "changed", "readable"])
@@ -178,3 +197,7 @@ def test_only_loopback_gets_a_token(host, gets_it):
         return client._prove(f"{host}:8088")
 
     assert ("secret" in str(asyncio.run(make_headers()))) == gets_it
+
+    request = make_mocked_request("POST", "/write", {"Authorization": f"Bearer {NodeIdentity().token}"})
+    forwarder = DataForwarder(f"http://{host}:8086", {}, lambda: None)
+    assert ("Authorization" in forwarder._select_request_headers(request)) == gets_it

@@ -212,7 +212,7 @@ def test_command_that_was_not_sent_reports_that_nothing_was_done(circle: Circle)
 
 
 def test_forwarding_agents_are_sent_as_metadata() -> None:
-    assert via_metadata("") == ()
+    assert (via_metadata(None), via_metadata("")) == ((), (("etcdmeta-via", ""),))
     assert current_forwarded_call() is None
     assert via_metadata("h1:1") == (("etcdmeta-via", "h1:1"),)
     with forwarding(ForwardedCall(("h1:1",), None)):

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from http import HTTPStatus
 from typing import IO, Any
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import aiohttp
 from aiohttp import web
@@ -27,8 +27,11 @@ from etcdmeta.agent.http.reads import INCOMPLETE_HEADER, SELECTS_HEADER, encode_
 from etcdmeta.agent.http.refusal_reasons import ERROR_HEADER
 from etcdmeta.agent.http.server import find_connection_limit
 from etcdmeta.agent.http.write_v2 import WRITE_V2_PATH
+from etcdmeta.agent.node_tokens import list_tokens
 from etcdmeta.agent.resolver import Resolver
 from etcdmeta.errors import Unavailable
+from etcdmeta.model.names import is_loopback
+from etcdmeta.store.token_file import TOKEN_FORMAT
 
 CONNECT_TIMEOUT_SECONDS = 10.0
 SILENCE_TIMEOUT_SECONDS = 600.0
@@ -89,6 +92,7 @@ class DataForwarder:
         """``headers`` are added to each response. ``tls`` returns the context for HTTPS, None for the system's."""
         self._tls = tls
         self._url = url.rstrip("/")
+        self._is_on_this_machine = is_loopback(urlsplit(url).hostname or "")
         self._headers = headers
         self._session: aiohttp.ClientSession | None = None
 
@@ -108,7 +112,7 @@ class DataForwarder:
 
         The metadata has the databases of the request. A file is sent from its start up to its position.
         """
-        headers = _select(request.headers, _REQUEST_HEADERS)
+        headers = self._select_request_headers(request)
         if actor:
             headers[ACTOR_HEADER] = quote(actor, safe="@:", errors="replace")
         is_v2 = request.path == WRITE_V2_PATH
@@ -135,12 +139,20 @@ class DataForwarder:
         """
         target = f"{path}?{encode_read_parameters(request)}"
         with cancelled_if_client_leaves(request):  # The database then stops its work, too.
-            async with self._ask(request, request.method, target, _select(request.headers, _REQUEST_HEADERS)) as answer:
+            async with self._ask(request, request.method, target, self._select_request_headers(request)) as answer:
                 response = await self._begin_response(request, answer)
                 async for chunk in answer.content.iter_any():
                     authorize()
                     await response.write(chunk)
         return response
+
+    def _select_request_headers(self, request: web.Request) -> dict[str, str]:
+        """A node's token stays on this machine."""
+        headers = _select(request.headers, _REQUEST_HEADERS)
+        tokens = list_tokens([headers.get("Authorization", "")])
+        if not self._is_on_this_machine and any(map(TOKEN_FORMAT.fullmatch, tokens)):
+            del headers["Authorization"]
+        return headers
 
     @asynccontextmanager
     async def _ask(

@@ -163,7 +163,6 @@ class UnaryMethods:
 
     async def status(self, call: Call, request: pb.StatusRequest) -> pb.StatusResponse:
         status, snapshot = self._info.status(), self._watch_cache.log.snapshot
-        status.hides_secrets = not call.access.sees_secrets
         if snapshot is not None:
             status.position = encode_position(snapshot.position)
             status.quarantined = len(snapshot.unreadable)

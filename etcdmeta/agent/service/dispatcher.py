@@ -26,9 +26,10 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 from google.rpc import code_pb2, error_details_pb2, status_pb2
 
-from etcdmeta.agent.authorization import Access, CertificateAuthorizer, client_name
+from etcdmeta.agent.authorization import FULL_ACCESS, Access, CertificateAuthorizer, client_name
 from etcdmeta.agent.limits import Limits
 from etcdmeta.agent.node_tokens import NodeTokens, list_tokens
+from etcdmeta.agent.rules import Right
 from etcdmeta.agent.service.hidden_secrets import hide_secrets
 from etcdmeta.agent.service.watchcache import WatchCache
 from etcdmeta.agent.status import AgentInfo
@@ -41,6 +42,7 @@ from etcdmeta.errors import (
     EtcdMetaError,
     LimitReached,
     MessageTooLarge,
+    PermissionDenied,
     TooManyRequests,
     TooManyStreams,
     Unavailable,
@@ -57,7 +59,7 @@ from etcdmeta.rpc.errors import (
     FUTURE_REVISION_REASON,
     error_to_status,
 )
-from etcdmeta.rpc.forwarding import MAX_HOPS, ForwardedCall, escape_address, forwarding, read_via
+from etcdmeta.rpc.forwarding import MAX_HOPS, ForwardedCall, escape_address, forwarding, is_from_agent, read_via
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from etcdmeta.rpc.pb import node_pb2
 from etcdmeta.store import MetaStore
@@ -107,6 +109,8 @@ class Call:
     """Monotonic seconds; infinite if the client has set no deadline."""
     via: tuple[str, ...]
     """Addresses of the agents that forwarded the call, first to last."""
+    needs_whole_records: bool
+    """For another agent and for a recovery. Both would pass on a record without its secrets as if it were complete."""
 
     @property
     def actor_suffix(self) -> str:
@@ -156,12 +160,23 @@ class Call:
         if self.access.confirm is not None:
             self.access.confirm()
         if not self.access.sees_secrets:
-            message = hide_secrets(self.method, message)
+            message = self._hide_secrets(message)
         # Returns gRPC's awaitable as it is: another coroutine would cost too much at tens of thousands of calls a
         # second.
         self.dispatcher.info.bytes_sent += len(message)
         written: Awaitable[None] = self.context.write(message)
         return written
+
+    def _hide_secrets(self, message: bytes) -> bytes:
+        hidden = hide_secrets(self.method, message)
+        if hidden is not None and self.needs_whole_records:
+            raise PermissionDenied(
+                f"{self.client} may only read, and a subscription has a token",
+                value=self.client,
+                rule="an agent and a recovery need the tokens of subscriptions, which only nodes and admins see",
+                remedy="use the certificate of a node or an admin, or one with the right to execute",
+            )
+        return hidden or message
 
     async def write_chunk(self, message: bytes) -> None:
         """Sends one chunk of a snapshot. Raises `ReaderStalled` if the client does not read.
@@ -278,10 +293,11 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
                 self._watch_cache.check_open()
                 via = self._check_via(context)
                 request = await self._receive(name, context)
-                if name == "Execute" and adds_node(request):
-                    self._authorizer.check("Join", context)
+                if name == "Execute" and adds_node(request) and Right.JOIN not in access.rights:
+                    self._authorizer.check("Join", context)  # for its error
                 deadline = _check_deadline(name, request, context, self.limits)
-                call = Call(self, context, name, client, access, deadline, via)
+                needs_whole = is_from_agent(context.invocation_metadata()) or (name == "Fetch" and request.last_good)
+                call = Call(self, context, name, client, access, deadline, via, needs_whole)
                 try:
                     response = await method(call, request)
                 except ReaderStalled as stalled:
@@ -304,10 +320,11 @@ class Dispatcher(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no t
             await self._abort(context, error, name if is_known else "an unknown method", client, request)
 
     async def _admit(self, name: str, context: grpc.aio.ServicerContext) -> Access:
-        access = self._authorizer.check(name, context)
-        if self._tokens is not None:  # There are no certificates then, so only the token can end the access.
+        if self._tokens is None:
+            access = self._authorizer.check(name, context)
+        else:  # Clients have no certificates then.
             values = (value for key, value in context.invocation_metadata() or () if key == "authorization")
-            access = access._replace(confirm=await self._tokens.require(list_tokens(values)))
+            access = FULL_ACCESS._replace(confirm=await self._tokens.require(list_tokens(values)))
         # An admin who drops itself must still learn the outcome.
         return access if access.confirm is None or name in _STREAMING_METHODS else access._replace(confirm=None)
 

@@ -53,7 +53,7 @@ class AgentServer:
 
         - ``listen``: ``host:port``; port 0 selects a free port.
         - ``authorizer``: without one, every client may do everything.
-        - ``tokens``: with them, a client also needs a node's token.
+        - ``tokens``: with them, a node's token decides in place of ``authorizer``.
         - ``certificates``: without them, the port uses plaintext.
         - ``part_of_files``: how much of the process's limit of open files the connections may use.
         """

@@ -18,10 +18,9 @@ from typing import Any
 
 from etcdmeta.agent.limits import Limits
 from etcdmeta.agent.service.dispatcher import Call
-from etcdmeta.agent.service.hidden_secrets import has_secrets
 from etcdmeta.agent.service.watchcache import FreshnessCheck, LatestSnapshot, LogBatch, WatchCache
 from etcdmeta.cache.diff import list_records
-from etcdmeta.errors import InvalidInput, PermissionDenied, TooManyRequests
+from etcdmeta.errors import InvalidInput, TooManyRequests
 from etcdmeta.model.snapshot import Position
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
@@ -48,15 +47,7 @@ class StreamingMethods:
         """Sends what the caller lacks. With ``wait``, waits for changes until the call's deadline if there are none."""
         cache, caller_position = self._watch_cache, decode_position(request.position)
         if request.last_good:
-            last_good = cache.last_good()
-            if not call.access.sees_secrets and has_secrets(last_good.snapshot):
-                raise PermissionDenied(
-                    f"{call.client} may only read, which is not enough to recover the metadata from this agent",
-                    value=call.client,
-                    rule="a recovery needs the tokens of subscriptions, which only nodes and admins see",
-                    remedy="use the certificate of a node or an admin, or one with the right to execute",
-                )
-            await self._send_fetched_snapshot(call, last_good)
+            await self._send_fetched_snapshot(call, cache.last_good())
             return
         coverage = await self._freshness_check.wait_until_covered(caller_position, call.deadline_within())
         cache.check_max_age()

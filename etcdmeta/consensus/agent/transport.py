@@ -87,7 +87,7 @@ class AgentTransport(Transport):
 
     def metadata(self, method: str, endpoint: str) -> Metadata:  # noqa: ARG002 - the same for all methods
         """Has the tokens, and names the agents that have forwarded the call."""
-        via = via_metadata("" if self._own_address is None else self._own_address())
+        via = via_metadata(None if self._own_address is None else self._own_address())
         return *self._proofs.get(endpoint, ()), *via
 
     def to_exception(self, error: grpc.RpcError, endpoint: str, *, repeatable: bool) -> Exception:

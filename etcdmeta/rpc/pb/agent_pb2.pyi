@@ -497,7 +497,7 @@ class StatusRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., ask_etcd: _Optional[bool] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("version", "cluster", "cluster_id", "node_id", "host", "address", "position", "revision", "generation", "state", "freshness", "etcd_endpoints", "agents", "streams", "requests", "quarantined", "started", "problem", "participates", "counters", "services", "live_revision", "etcd_alarms", "jobs", "hides_secrets")
+    __slots__ = ("version", "cluster", "cluster_id", "node_id", "host", "address", "position", "revision", "generation", "state", "freshness", "etcd_endpoints", "agents", "streams", "requests", "quarantined", "started", "problem", "participates", "counters", "services", "live_revision", "etcd_alarms", "jobs")
     class CountersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -529,7 +529,6 @@ class StatusResponse(_message.Message):
     LIVE_REVISION_FIELD_NUMBER: _ClassVar[int]
     ETCD_ALARMS_FIELD_NUMBER: _ClassVar[int]
     JOBS_FIELD_NUMBER: _ClassVar[int]
-    HIDES_SECRETS_FIELD_NUMBER: _ClassVar[int]
     version: str
     cluster: str
     cluster_id: int
@@ -554,8 +553,7 @@ class StatusResponse(_message.Message):
     live_revision: int
     etcd_alarms: _containers.RepeatedScalarFieldContainer[str]
     jobs: _containers.RepeatedCompositeFieldContainer[ServiceStatus]
-    hides_secrets: bool
-    def __init__(self, version: _Optional[str] = ..., cluster: _Optional[str] = ..., cluster_id: _Optional[int] = ..., node_id: _Optional[int] = ..., host: _Optional[str] = ..., address: _Optional[str] = ..., position: _Optional[bytes] = ..., revision: _Optional[int] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., etcd_endpoints: _Optional[_Iterable[str]] = ..., agents: _Optional[_Iterable[str]] = ..., streams: _Optional[int] = ..., requests: _Optional[int] = ..., quarantined: _Optional[int] = ..., started: _Optional[int] = ..., problem: _Optional[str] = ..., participates: _Optional[bool] = ..., counters: _Optional[_Mapping[str, int]] = ..., services: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ..., live_revision: _Optional[int] = ..., etcd_alarms: _Optional[_Iterable[str]] = ..., jobs: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ..., hides_secrets: _Optional[bool] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., cluster: _Optional[str] = ..., cluster_id: _Optional[int] = ..., node_id: _Optional[int] = ..., host: _Optional[str] = ..., address: _Optional[str] = ..., position: _Optional[bytes] = ..., revision: _Optional[int] = ..., generation: _Optional[int] = ..., state: _Optional[str] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., etcd_endpoints: _Optional[_Iterable[str]] = ..., agents: _Optional[_Iterable[str]] = ..., streams: _Optional[int] = ..., requests: _Optional[int] = ..., quarantined: _Optional[int] = ..., started: _Optional[int] = ..., problem: _Optional[str] = ..., participates: _Optional[bool] = ..., counters: _Optional[_Mapping[str, int]] = ..., services: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ..., live_revision: _Optional[int] = ..., etcd_alarms: _Optional[_Iterable[str]] = ..., jobs: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ...) -> None: ...
 
 class ServiceStatus(_message.Message):
     __slots__ = ("name", "leads", "leader", "since", "every", "passes", "failures", "pass_began", "pass_ended", "did", "did_at", "problem", "problem_at", "failing", "notes", "failures_in_a_row", "waits_for_etcd", "obstacle", "overdue", "paused", "unended_runs")
