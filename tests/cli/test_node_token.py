@@ -341,6 +341,8 @@ def test_certificates_with_too_few_rights(cli: Cli, etcd_cluster_factory: Cluste
         assert "no access" in status.out
         check_refused(cli("health", *nobody, env=site.of_agent), *no_rule)
 
+        site.agent.store.create_database("metrics")
+        site.agent.store.create_subscription("metrics", "autogen", "s", "ALL", ["http://a:secret@sink.example:9092"])
         backup = lose_changes_after_backup(cli, site, etcd)
         recover = ("cluster", "recover", backup, "--agent", site.agent.address, "--yes", "--save-to", str(tmp_path))
         check_refused(cli(*recover, *nobody, env=env), *no_rule)
@@ -349,4 +351,4 @@ def test_certificates_with_too_few_rights(cli: Cli, etcd_cluster_factory: Cluste
         planned = cli("restore", backup, "--dry-run", *reader, env=env)
         assert (planned.code, "may only read" in planned.err, "would be refused" in planned.err) == (0, True, False)
         assert cli(*recover, *flags_of("ops"), env=env).code == 0
-        assert cli("db", "list", "-o", "name", env=site.of_etcd).lines == ["later"]
+        assert sorted(cli("db", "list", "-o", "name", env=site.of_etcd).lines) == ["later", "metrics"]

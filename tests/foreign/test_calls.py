@@ -191,7 +191,9 @@ def test_the_limits_of_the_agent_apply(meta_store, stack, client, limit, expecte
 def test_only_the_agents_certificate_acts_for_its_node(meta_store, service, stack, tmp_path):
     authority = Authority()
     tls = write(tmp_path, certificate := authority.server(), authority.pem)
-    authorizer = CertificateAuthorizer(Rules.parse(execute=["router.example", "localhost"]), tls)
+    authorizer = CertificateAuthorizer(
+        Rules.parse(read=["reader.example"], execute=["router.example", "localhost"]), tls
+    )
     agent = stack.enter_context(serve_agent(meta_store, authorise=authorizer, certificates=ServerCertificates(tls)))
     own, router, reader = (
         connect(service, stack.enter_context(grpc.secure_channel(agent.address, client_credentials(authority.pem, c))))
