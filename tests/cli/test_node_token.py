@@ -24,7 +24,7 @@ from tests.cli.processes import Process
 
 PASSWORD = "secret-of-root"
 TIMEOUT = 60.0
-NO_TOKEN = "this agent requires a node's token"
+NO_TOKEN = "this agent requires the token of a member of its cluster"
 REMEDY = "in --token-file"
 
 
@@ -161,7 +161,7 @@ def test_unusable_token_files(cli: Cli, site: Site, tmp_path: Path) -> None:
             assert (result.code, problem in result.err, str(file) in result.err) == (2, True, True), result.err
             assert token not in result.out + result.err
     foreign = save_private(tmp_path / "foreign", b"ab" * 32)
-    check_refused(cli("node", "list", "--token-file", foreign, env=site.of_agent), "belongs to no node of this cluster")
+    check_refused(cli("node", "list", "--token-file", foreign, env=site.of_agent), "and got another")
 
 
 def test_a_printed_command_has_the_token_file(cli: Cli, site: Site) -> None:
