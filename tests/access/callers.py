@@ -25,22 +25,34 @@ def _make_login(user: str, *audiences: str) -> Login:
 
 ADMIN_LOGIN = _make_login("admin", "admins", "readers", "writers")
 READER_LOGIN, WRITER_LOGIN = _make_login("reader", "readers"), _make_login("writer", "writers")
+OTHER_READER_LOGIN, OTHER_WRITER_LOGIN = _make_login("other-reader"), _make_login("other-writer")
 WRONG_LOGIN = Login("admin", "guessed", frozenset())
 GRANTS = {
     READER_LOGIN: (DATABASE, "read"),
     WRITER_LOGIN: (DATABASE, "write"),
-    _make_login("other-reader"): (OTHER_DATABASE, "read"),
-    _make_login("other-writer"): (OTHER_DATABASE, "write"),
+    OTHER_READER_LOGIN: (OTHER_DATABASE, "read"),
+    OTHER_WRITER_LOGIN: (OTHER_DATABASE, "write"),
 }
+
+
+class Issuer(Enum):
+    CLUSTER = auto()
+    USERS = auto()
+    FOREIGN = auto()
 
 
 @dataclass(frozen=True)
 class Certificate:
-    """``rights``: what `RULES` give it. ``is_trusted``: whether the agents' authority has signed it."""
+    """``names``: the alternative ones. ``rights``: what `RULES` give these names.
+
+    ``audiences``: those of the user whom ``common_name`` names, if any. They can change while the certificate stays.
+    """
 
     names: tuple[str, ...]
     rights: frozenset[str] = frozenset()
-    is_trusted: bool = True
+    issuer: Issuer = Issuer.CLUSTER
+    common_name: str | None = None
+    audiences: frozenset[str] = field(default=frozenset(), compare=False)
 
 
 RULES = {"read": ("*.app.example",), "execute": ("*.ops.example",), "join": ("*.db.example",)}
@@ -48,6 +60,28 @@ WITHOUT_RULE = Certificate(("visitor.example",))
 FOR_READING = Certificate(("dashboard.app.example",), frozenset({"read"}))
 FOR_EXECUTING = Certificate(("alice.ops.example",), frozenset({"read", "execute"}))
 OF_NODE = Certificate(("db-9.db.example", OWN_HOST), frozenset({"read", "join"}))
+
+
+def _certify(login: Login, issuer: Issuer = Issuer.USERS) -> Certificate:
+    return replace(WITHOUT_RULE, issuer=issuer, common_name=login.user, audiences=login.audiences)
+
+
+OF_ADMIN, OF_READER, OF_WRITER = map(_certify, (ADMIN_LOGIN, READER_LOGIN, WRITER_LOGIN))
+OF_NO_USER = Certificate(
+    (*OF_NODE.names, CERTIFIED_NAME, *FOR_READING.names, *FOR_EXECUTING.names),
+    frozenset(RULES),
+    Issuer.USERS,
+    common_name=CERTIFIED_NAME,
+)
+
+
+class Token(Enum):
+    """Whose file ``token`` a caller has."""
+
+    OWN = auto()
+    MEMBER = auto()
+    REMOVED_NODE = auto()
+    OTHER_CLUSTER = auto()
 
 
 class Page(Enum):
@@ -65,6 +99,7 @@ class Caller:
     name: str
     login: Login | None = None
     certificate: Certificate | None = None
+    token: Token | None = None
     uses_tls: bool = True
     page: Page | None = None
     headers: dict[str, str] = field(default_factory=dict)
@@ -76,21 +111,68 @@ ADMIN = Caller("an admin", ADMIN_LOGIN, WITHOUT_RULE)
 READER, WRITER, *_OTHER_USERS = (Caller(f"the user {login.user}", login, WITHOUT_RULE) for login in GRANTS)
 PEER = Caller("a node", certificate=OF_NODE)
 VISITOR = Caller("a stranger who can connect", certificate=WITHOUT_RULE)
+LOCAL_PROGRAM = Caller("the node's own token", certificate=WITHOUT_RULE, token=Token.OWN)
+WRONG_TOKEN = replace(LOCAL_PROGRAM, name="the token of another cluster", token=Token.OTHER_CLUSTER)
+MEMBER = replace(LOCAL_PROGRAM, name="the token of another member", token=Token.MEMBER)
+REMOVED_NODE = replace(LOCAL_PROGRAM, name="the token of a removed node", token=Token.REMOVED_NODE)
 
 CLIENTS = [STRANGER, GUESSER, READER, WRITER, *_OTHER_USERS, ADMIN, PEER]
 """They show their certificates only with mutual TLS."""
 
+TOKEN_CLIENTS = [WRONG_TOKEN, LOCAL_PROGRAM]
+
 TLS_CLIENTS = [Caller("an admin without TLS", ADMIN_LOGIN, uses_tls=False)]
 
+NODE_BY_HOST = Caller("a certificate with only the nodes' host", certificate=Certificate((OWN_HOST,)))
 MUTUAL_TLS_CLIENTS = [
     VISITOR,
     Caller("an admin without a certificate", ADMIN_LOGIN),
-    Caller("a node of another authority", certificate=replace(OF_NODE, is_trusted=False)),
-    Caller("a certificate with only the nodes' host", certificate=Certificate((OWN_HOST,))),
+    Caller("a node of another authority", certificate=replace(OF_NODE, issuer=Issuer.FOREIGN)),
+    NODE_BY_HOST,
     Caller("a certificate for reading", certificate=FOR_READING),
     Caller("a certificate for reading, with a writer's password", WRITER_LOGIN, FOR_READING),
     Caller("a certificate for executing", certificate=FOR_EXECUTING),
     Caller("a certificate for executing, with a wrong password", WRONG_LOGIN, FOR_EXECUTING),
+]
+
+CERTIFIED_ADMIN = Caller("an admin's certificate", certificate=OF_ADMIN)
+CERTIFIED_READER = Caller("a reader's certificate", certificate=OF_READER)
+CERTIFIED_WRITER = Caller("a writer's certificate", certificate=OF_WRITER)
+FALSE_NODE = Caller("a certificate of the users' authority with a node's names and all rules", certificate=OF_NO_USER)
+WRITER_WITH_ADMINS_PASSWORD = Caller("a writer's certificate, with an admin's password", ADMIN_LOGIN, OF_WRITER)
+
+CERTIFIED_USERS = [
+    CERTIFIED_WRITER,
+    CERTIFIED_READER,
+    CERTIFIED_ADMIN,
+    Caller("the certificate of another database's writer", certificate=_certify(OTHER_WRITER_LOGIN)),
+    Caller("a writer's certificate of the cluster's authority", certificate=_certify(WRITER_LOGIN, Issuer.CLUSTER)),
+    Caller("an admin's name in another case", certificate=_certify(Login("Admin", "", frozenset()))),
+    Caller("an admin's name as an alternative name", certificate=Certificate(("admin",), issuer=Issuer.USERS)),
+    FALSE_NODE,
+    WRITER_WITH_ADMINS_PASSWORD,
+]
+
+RARE_CERTIFIED_USERS = [
+    Caller("the certificate of another database's reader", certificate=_certify(OTHER_READER_LOGIN)),
+    Caller("an admin's certificate of the cluster's authority", certificate=_certify(ADMIN_LOGIN, Issuer.CLUSTER)),
+    Caller("an admin's certificate of another authority", certificate=_certify(ADMIN_LOGIN, Issuer.FOREIGN)),
+    Caller("an admin's name as an alternative name, of the cluster's authority", certificate=Certificate(("admin",))),
+    Caller(
+        "an admin's name as an alternative name in a reader's certificate",
+        certificate=replace(OF_READER, names=("admin",)),
+    ),
+    Caller(
+        "a writer's certificate with a node's names and all rules",
+        certificate=replace(OF_WRITER, names=OF_NO_USER.names, rights=OF_NO_USER.rights),
+    ),
+    Caller(
+        "a writer's certificate of the cluster's authority, with the rule for reading",
+        certificate=replace(FOR_READING, common_name=WRITER_LOGIN.user, audiences=WRITER_LOGIN.audiences),
+    ),
+    Caller("a writer's certificate, with a wrong password", WRONG_LOGIN, OF_WRITER),
+    Caller("an admin's certificate, with a reader's password", READER_LOGIN, OF_ADMIN),
+    Caller("a certificate of the users' authority for no user, with a reader's password", READER_LOGIN, OF_NO_USER),
 ]
 
 
@@ -115,4 +197,8 @@ BROWSERS = [
     ),
     _make_browser("an unknown Host", None, {"Host": "other.example"}),
     _make_browser("the certificate's name as Host", None, {"Host": CERTIFIED_NAME}),
+]
+
+BROWSERS_WITH_TOKEN = [
+    replace(browser, name=f"{browser.name}, with a token", login=None, token=Token.OWN) for browser in BROWSERS
 ]

@@ -1,8 +1,9 @@
 """What a caller must get: the table of access.md, and the rules in the text around it."""
 
+from dataclasses import dataclass
 from enum import Enum
 
-from tests.access.callers import CERTIFIED_NAME, OWN_HOST, Caller, Page
+from tests.access.callers import CERTIFIED_NAME, OWN_HOST, Caller, Issuer, Page, Token
 from tests.access.probes import Probe
 from tests.access.setups import LOOPBACK, SHARD_SERVER, Setup
 from tests.access.table import GRPC, HTTP, NODE, Rule
@@ -13,6 +14,8 @@ class Outcome(Enum):
     UNAUTHORIZED = "401"
     FORBIDDEN = "403"
     MISDIRECTED = "421"
+    SENDER_REMOVED = "503 for a removed node"
+    """A refusal between nodes after which the sender marks no owner."""
     NO_CONNECTION = "no connection"
     OTHER = "another response"
     """It shows neither an admission nor a refusal, such as 404 and 503."""
@@ -20,6 +23,15 @@ class Outcome(Enum):
 
 ADMITTED, FORBIDDEN = {Outcome.ADMITTED}, {Outcome.FORBIDDEN}
 REFUSED = {Outcome.UNAUTHORIZED, Outcome.FORBIDDEN}
+_VALID_TOKENS = (Token.OWN, Token.MEMBER)
+
+
+@dataclass
+class History:
+    """What has happened to a cluster."""
+
+    had_admin: bool = False
+    is_upgraded: bool = True
 
 
 def offers_tls(setup: Setup, port: str) -> bool:
@@ -29,12 +41,18 @@ def offers_tls(setup: Setup, port: str) -> bool:
 def can_connect(setup: Setup, port: str, caller: Caller) -> bool:
     if port == HTTP or not offers_tls(setup, port):
         return True
-    is_trusted = caller.certificate is not None and caller.certificate.is_trusted
+    trusted = [Issuer.CLUSTER] + [Issuer.USERS] * setup.has_user_ca
+    is_trusted = caller.certificate is not None and caller.certificate.issuer in trusted
     return caller.uses_tls and (is_trusted or not setup.is_mutual)
 
 
-def expect(setup: Setup, kind: str, had_admin: bool, caller: Caller, probe: Probe, rule: Rule) -> set[Outcome]:
-    """Returns the outcomes that the manual allows. ``had_admin``: whether the cluster has ever had an admin."""
+def does_token_suffice(setup: Setup, port: str) -> bool:
+    """With TLS but no client authority, clients of the gRPC port get only the last row and what a rule ``*`` allows."""
+    return setup.asks_for_token and not (port == GRPC and setup.has_tls)
+
+
+def expect(setup: Setup, kind: str, history: History, caller: Caller, probe: Probe, rule: Rule) -> set[Outcome]:
+    """Returns the outcomes that the manual allows."""
     port = probe.route.port
     if not can_connect(setup, port, caller):
         return {Outcome.NO_CONNECTION}
@@ -44,17 +62,27 @@ def expect(setup: Setup, kind: str, had_admin: bool, caller: Caller, probe: Prob
         return ADMITTED
     if _is_forbidden_to_browser(caller, probe, rule):
         return FORBIDDEN
-    if rule.certificate in _find_rights(setup, port, caller):
-        return ADMITTED
-    if rule.user == "no login":
-        return REFUSED if offers_tls(setup, port) else ADMITTED
     if port == HTTP and setup.http_host != LOOPBACK and not (setup.is_insecure or (setup.has_tls and caller.uses_tls)):
         return FORBIDDEN
-    if not had_admin:
+    if does_token_suffice(setup, port) and caller.token in _VALID_TOKENS:
+        return ADMITTED
+    if rule.certificate in _find_rights(setup, port, caller):
+        return ADMITTED
+    needs_token = setup.asks_for_token and (history.is_upgraded or port != NODE)
+    if rule.user == "no login":
+        if needs_token and port == NODE and caller.token is Token.REMOVED_NODE:
+            return {Outcome.SENDER_REMOVED}
+        return REFUSED if offers_tls(setup, port) or needs_token else ADMITTED
+    audience = probe.users or rule.user
+    if port == NODE and setup.is_mutual and caller.certificate.audiences:  # No password counts then.
+        return ADMITTED if audience in caller.certificate.audiences else FORBIDDEN
+    if not history.had_admin:
+        if needs_token:
+            return FORBIDDEN if caller.login else REFUSED
         return ADMITTED if _is_open_without_admin(setup, kind, port) else FORBIDDEN
     if caller.login is None or not caller.login.audiences:
         return REFUSED if port == NODE and setup.is_mutual else {Outcome.UNAUTHORIZED}
-    return ADMITTED if (probe.users or rule.user) in caller.login.audiences else FORBIDDEN
+    return ADMITTED if audience in caller.login.audiences else FORBIDDEN
 
 
 def _is_forbidden_to_browser(caller: Caller, probe: Probe, rule: Rule) -> bool:
@@ -68,10 +96,20 @@ def _is_forbidden_to_browser(caller: Caller, probe: Probe, rule: Rule) -> bool:
 def _find_rights(setup: Setup, port: str, caller: Caller) -> set[str]:
     """The values of the column *Certificate* that include a caller who can connect."""
     rights = {"any"}
-    if port == HTTP or not setup.is_mutual:
+    if port == HTTP or not offers_tls(setup, port) or (setup.asks_for_token and caller.token not in _VALID_TOKENS):
         return rights
-    rights |= caller.certificate.rights if setup.has_rules else {"read"}
-    is_node = "join" in rights if setup.has_rules else OWN_HOST in caller.certificate.names
+    if not setup.is_mutual:
+        return rights | {"read"} if setup.lets_all_read else rights
+    certificate = caller.certificate
+    if port == GRPC and "admins" in certificate.audiences:
+        rights |= {"read", "execute"}
+    if certificate.issuer is Issuer.USERS:
+        return rights
+    if setup.has_rules:
+        rights |= certificate.rights
+    is_node = "join" in rights if setup.has_rules else OWN_HOST in certificate.names
+    if is_node or setup.lets_all_read:
+        rights.add("read")
     return rights | {"a node's", "read", "execute"} if is_node and port != GRPC else rights
 
 

@@ -3,24 +3,29 @@
 import secrets
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, Self
+from urllib.parse import urlencode
 
+import pytest
 from aiohttp import web
 
 from etcdmeta.agent import Agent, AgentConfig, open_to
-from etcdmeta.agent.authorization import Rules
-from etcdmeta.embedded import Cluster
+from etcdmeta.agent.rules import Rules
+from etcdmeta.commands.user import CreateUser
+from etcdmeta.embedded import Cluster, TlsFiles
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.node import DatabaseNode, DataPoint
 from etcdmeta.page import page_routes
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
+from etcdmeta.replication.tickets import make_destination
 from etcdmeta.shard_server import ShardServer
 from etcdmeta.store import MetaStore
+from etcdmeta.store.passwords import hash_password
 from tests.access import discovery
 from tests.access.callers import (
     ADMIN_LOGIN,
@@ -33,10 +38,12 @@ from tests.access.callers import (
     RULES,
     STRANGER,
     TLS_CLIENTS,
+    TOKEN_CLIENTS,
     Caller,
+    Token,
 )
 from tests.access.clients import GrpcClient, HttpClient, Keys, Response
-from tests.access.expectations import Outcome, can_connect, expect, offers_tls
+from tests.access.expectations import History, Outcome, can_connect, expect, offers_tls
 from tests.access.probes import ANY_METHOD, Probe, make_probes
 from tests.access.setups import AGENT, DATABASE_NODE, KINDS, LOOPBACK, SHARD_SERVER, Setup
 from tests.access.table import AUDIENCES, GRPC, HTTP, NODE, OWN_PATH, Route, Rule, read_table
@@ -111,13 +118,13 @@ class Process:
 class Site:
     """Each kind has a cluster of its own, with two databases and the users of `GRANTS`, but no admin yet.
 
-    An ``etcd`` with TLS must trust ``keys``, and have `ETCD_PASSWORD`. ``is_thorough``: see `check`.
+    ``etcd`` must want what ``setup`` says; see `run_site`. ``is_thorough``: see `check`.
     """
 
     def __init__(self, setup: Setup, folder: Path, keys: Keys, etcd: Cluster, *, is_thorough: bool) -> None:
         self.setup, self.folder, self.keys = setup, folder, keys
         self.table = read_table()
-        self.had_admin = False
+        self.history = History()
         self.processes: dict[str, Process] = {}
         self._etcd = etcd
         self._is_thorough = is_thorough
@@ -147,11 +154,14 @@ class Site:
         self._resources.callback(server.shutdown)
         return f"http://{LOOPBACK}:{server.server_port}"
 
-    def _configure(self, kind: str, data_url: str) -> AgentConfig:
-        setup, tls = self.setup, self.keys.of_agents
-        lease = PortLease(setup.host, 1)
+    def _lease_address(self) -> str:
+        lease = PortLease(self.setup.host, 1)
         self._resources.callback(lease.release)
-        host = f"{setup.host}:{lease.ports[0]}"
+        return f"{self.setup.host}:{lease.ports[0]}"
+
+    def _configure(self, kind: str, data_url: str) -> AgentConfig:
+        setup, tls, host = self.setup, self.keys.of_agents, self._lease_address()
+        rules = (RULES if setup.has_rules else {}) | ({"read": ("*",)} if setup.lets_all_read else {})
         if kind == DATABASE_NODE:  # as the reference node does
             data_url = f"{'https' if setup.is_mutual else 'http'}://{host}"
         files = {"cacert": str(tls.client_ca), "cert": str(tls.cert), "key": str(tls.key)}
@@ -162,13 +172,14 @@ class Site:
             metrics_listen=f"{setup.http_host}:0",
             data_url=data_url,
             tls=replace(tls, client_ca=tls.client_ca if setup.is_mutual else None) if setup.has_tls else None,
-            rules=Rules(**RULES if setup.has_rules else {}),
+            rules=Rules(**rules),
             insecure=setup.is_insecure,
             endpoints=tuple(self._etcd.endpoints),
             cluster=f"test-{secrets.token_hex(6)}",
             ttl=TIMEOUT,
             timeout=TIMEOUT,
-            **{"user": "root", "password": ETCD_PASSWORD, **files} if self._etcd.tls else {},
+            **{"user": "root", "password": ETCD_PASSWORD} if setup.etcd_wants_password else {},
+            **files if setup.etcd_wants_certificate else {},
         )
 
     def _start(self, kind: str, config: AgentConfig) -> None:
@@ -208,12 +219,29 @@ class Site:
 
     def create_admin(self) -> None:
         self.change(lambda store: store.create_user(ADMIN_LOGIN.user, ADMIN_LOGIN.password, admin=True))
-        self.had_admin = True
+        self.history.had_admin = True
+
+    @contextmanager
+    def run_members(self) -> Iterator[None]:
+        """Gives each cluster a second node, for `Token.MEMBER`. The end makes it `Token.REMOVED_NODE`."""
+        node_ids = {}
+        with ExitStack() as running:
+            for kind, process in self.processes.items():
+                folder = self.folder / kind
+                config = replace(process.agent.config, data_dir=folder / "member", host=self._lease_address())
+                node_ids[kind] = running.enter_context(make_agent(kind, config, folder / "member-shards")).node_id
+            self.change(MetaStore.read_consistent)
+            yield
+        for kind, process in self.processes.items():
+            process.agent.store.read_consistent()
+            process.agent.store.remove_node(node_ids[kind])
 
     # --- Requests
 
     def list_clients(self) -> list[Caller]:
-        return CLIENTS + TLS_CLIENTS * self.setup.has_tls + MUTUAL_TLS_CLIENTS * self.setup.is_mutual
+        setup = self.setup
+        with_tokens = TOKEN_CLIENTS * (self._is_thorough or (setup.has_credentials and not setup.is_mutual))
+        return CLIENTS + with_tokens + TLS_CLIENTS * setup.has_tls + MUTUAL_TLS_CLIENTS * setup.is_mutual
 
     def send(self, kind: str, port: str, caller: Caller, method: str, target: str, body: str | None = None) -> Response:
         with self._connect(self.processes[kind], port, caller) as client:
@@ -221,7 +249,39 @@ class Site:
 
     def _connect(self, process: Process, port: str, caller: Caller) -> closing[HttpClient | GrpcClient]:
         keys = self.keys if caller.uses_tls and offers_tls(self.setup, port) else None
-        return closing((GrpcClient if port == GRPC else HttpClient)(process.addresses[port], caller, keys))
+        token = caller.token and self._read_token(process.kind, caller.token)
+        return closing((GrpcClient if port == GRPC else HttpClient)(process.addresses[port], caller, keys, token))
+
+    def _read_token(self, kind: str, token: Token) -> str:
+        if token is Token.OTHER_CLUSTER:
+            kind = KINDS[KINDS.index(kind) - 1]
+        data_dir = "member" if token in (Token.MEMBER, Token.REMOVED_NODE) else "agent"
+        return (self.folder / kind / data_dir / "token").read_text().strip()
+
+    # --- Effects
+
+    def can_create_admin(self, kind: str, port: str, caller: Caller) -> bool:
+        """Tries it with ``Execute`` or at ``/query``, and asks etcd for the result. Drops the new admin again."""
+        process, name = self.processes[kind], "eve"
+        with self._connect(process, port, caller) as client:
+            if port == GRPC:
+                client.try_command(CreateUser(name=name, password_hash=hash_password("secret"), admin=True))
+            else:
+                statement = f"CREATE USER {name} WITH PASSWORD 'secret' WITH ALL PRIVILEGES"
+                client.send("POST", f"/query?{urlencode({'q': statement})}")
+        store = process.agent.store
+        if store.read_consistent().find_user(name) is None:
+            return False
+        store.drop_user(name)
+        return True
+
+    def can_read_with_ticket(self, caller: Caller) -> bool:
+        """Whether it gets the point of the `DatabaseNode` as another node would. `check` sends no valid ticket."""
+        node = self.processes[DATABASE_NODE].agent
+        snapshot = node.store.read_consistent()
+        group = next(iter(snapshot.policy(DATABASE).groups()))
+        target = f"/shard/read?ticket={make_destination(snapshot, group, group.shards[0], node.node_id).ticket}"
+        return "Oslo" in self.send(DATABASE_NODE, NODE, caller, "GET", target).text
 
     # --- The check
 
@@ -231,7 +291,7 @@ class Site:
             return self.table[route._replace(path=OWN_PATH)]._replace(user=_OPENED_PATHS[route.path])
         return self.table.get(route._replace(method="GET") if route.method == "HEAD" else route)
 
-    def check(self, callers: list[Caller]) -> None:
+    def check(self, callers: list[Caller], ports: tuple[str, ...] = (GRPC, HTTP, NODE)) -> None:
         """Tries each route as each caller, and fails with all responses that contradict the manual.
 
         Unless the site is thorough, only the first caller that can connect tries the repetitions. These are HEAD, and
@@ -239,7 +299,7 @@ class Site:
         """
         findings, seen = [], set()
         for process in self.processes.values():
-            for port in process.addresses:
+            for port in filter(process.addresses.__contains__, ports):
                 probes = self._list_probes(process, port)
                 new = [probe for probe in probes if probe.route not in seen and probe.method != "HEAD"]
                 wanted = probes
@@ -275,14 +335,29 @@ class Site:
         rule = self.find_rule(probe.route)
         if rule is None:
             return "the table has no row for it"
-        expected = expect(self.setup, kind, self.had_admin, caller, probe, rule)
+        expected = expect(self.setup, kind, self.history, caller, probe, rule)
         return "" if outcome in expected else "expected " + " or ".join(sorted(each.value for each in expected))
+
+
+@contextmanager
+def run_site(request: pytest.FixtureRequest, folder: Path, shared_etcd: Cluster) -> Iterator[Site]:
+    """For the fixtures that `on_setups` parametrizes. A setup with credentials gets an etcd of its own."""
+    setup, etcd = request.param, shared_etcd
+    keys = Keys(setup, folder / "keys")
+    with ExitStack() as stack:
+        if setup.has_credentials:
+            own = keys.of_agents
+            files = TlsFiles(own.client_ca, own.cert, own.key) if setup.etcd_wants_certificate else None
+            etcd = stack.enter_context(Cluster(1, tls=files, unsafe_no_fsync=True, binaries=shared_etcd.binaries))
+        if setup.etcd_wants_password:
+            etcd.enable_auth(ETCD_PASSWORD)
+        yield stack.enter_context(Site(setup, folder, keys, etcd, is_thorough=request.config.getoption("--soak")))
 
 
 def _select_for_grpc(setup: Setup, callers: list[Caller]) -> list[Caller]:
     """The gRPC port sees neither logins nor browsers, so it needs only one caller of each kind of connection."""
     by_connection = {
-        (caller.uses_tls, caller.certificate if setup.is_mutual else None): caller
+        (caller.uses_tls, caller.certificate if setup.is_mutual else None, caller.token): caller
         for caller in reversed(callers)
         if not caller.headers
     }

@@ -1,55 +1,65 @@
 """All ports and routes against the table of access.md, in a cluster with an admin."""
 
-from contextlib import ExitStack
 from urllib.parse import urlencode
 
 import pytest
 
-from etcdmeta.embedded import Cluster, TlsFiles
-from etcdmeta.replication.tickets import make_destination
 from tests.access.callers import (
     ADMIN,
     ADMIN_LOGIN,
     BROWSERS,
+    BROWSERS_WITH_TOKEN,
+    CERTIFIED_ADMIN,
+    CERTIFIED_READER,
+    CERTIFIED_USERS,
+    CERTIFIED_WRITER,
     DATABASE,
+    FALSE_NODE,
     GUESSER,
+    LOCAL_PROGRAM,
+    NODE_BY_HOST,
     OTHER_DATABASE,
     PEER,
+    RARE_CERTIFIED_USERS,
     READER,
     STRANGER,
     VISITOR,
     WRITER,
+    WRITER_WITH_ADMINS_PASSWORD,
+    WRONG_TOKEN,
 )
-from tests.access.clients import Keys
+from tests.access.expectations import does_token_suffice
 from tests.access.probes import ANY_METHOD, POINT
 from tests.access.setups import (
+    ALL_READ,
     DATABASE_NODE,
     KINDS,
     LOOPBACK,
+    LOOPBACK_SETUPS,
     MUTUAL_TLS,
+    ONE_AUTHORITY,
     PLAIN,
     PUBLIC_INSECURE,
     PUBLIC_MUTUAL_TLS,
     PUBLIC_SETUPS,
+    PUBLIC_VARIANTS,
+    SECURED_BY_CERTIFICATE,
+    SECURED_ETCD,
+    SECURED_INSECURE,
+    SECURED_SERVER_TLS,
     SERVER_TLS,
+    VARIANTS,
     WITHOUT_RULES,
     on_setups,
 )
-from tests.access.sites import ETCD_PASSWORD, Site
-from tests.access.table import AUDIENCES, HTTP, NODE, read_audiences
+from tests.access.sites import run_site
+from tests.access.table import AUDIENCES, GRPC, HTTP, NODE, read_audiences
 from tests.rigs.nodes import NOW
 
 
 @pytest.fixture(scope="module")
-def site(request, tmp_path_factory, etcd_cluster, etcd_binaries):
-    setup, folder, etcd = request.param, tmp_path_factory.mktemp("access"), etcd_cluster
-    keys = Keys(setup, folder / "keys")
-    with ExitStack() as stack:
-        if setup is MUTUAL_TLS:
-            files = TlsFiles(keys.of_agents.client_ca, keys.of_agents.cert, keys.of_agents.key)
-            etcd = stack.enter_context(Cluster(1, tls=files, unsafe_no_fsync=True, binaries=etcd_binaries))
-            etcd.enable_auth(ETCD_PASSWORD)
-        running = stack.enter_context(Site(setup, folder, keys, etcd, is_thorough=request.config.getoption("--soak")))
+def site(request, tmp_path_factory, etcd_cluster):
+    with run_site(request, tmp_path_factory.mktemp("access"), etcd_cluster) as running:
         running.create_admin()
         yield running
 
@@ -69,14 +79,36 @@ def test_each_route_has_a_row_and_each_row_has_routes(site):
     assert read_audiences() == set(AUDIENCES)
 
 
-@on_setups(PLAIN, MUTUAL_TLS, long=(SERVER_TLS, WITHOUT_RULES, *PUBLIC_SETUPS))
+@on_setups(
+    PLAIN,
+    MUTUAL_TLS,
+    SECURED_ETCD,
+    long=(SERVER_TLS, WITHOUT_RULES, SECURED_INSECURE, SECURED_SERVER_TLS, SECURED_BY_CERTIFICATE, *PUBLIC_SETUPS),
+    soak=LOOPBACK_SETUPS + VARIANTS + PUBLIC_VARIANTS,
+)
 def test_clients_get_what_the_table_says(site):
     site.check(site.list_clients())
 
 
+@on_setups(WITHOUT_RULES, soak=())
+def test_without_rules_only_a_members_certificate_has_rights(site):
+    site.check([VISITOR, NODE_BY_HOST, FALSE_NODE], ports=(GRPC, NODE))
+
+
+@on_setups(MUTUAL_TLS, long=(PUBLIC_MUTUAL_TLS,), soak=(WITHOUT_RULES, ONE_AUTHORITY, ALL_READ))
+def test_a_users_certificate_has_that_users_privileges(site):
+    site.check(CERTIFIED_USERS, ports=(GRPC, NODE))
+    site.check([CERTIFIED_ADMIN], ports=(HTTP,))
+
+
+@on_setups(long=(MUTUAL_TLS,), soak=(WITHOUT_RULES, ONE_AUTHORITY, ALL_READ))
+def test_a_users_certificate_with_other_names_rules_and_passwords(site):
+    site.check(RARE_CERTIFIED_USERS, ports=(GRPC, NODE))
+
+
 @on_setups(PLAIN, long=(PUBLIC_MUTUAL_TLS,))
 def test_web_pages_reach_nothing(site):
-    site.check(BROWSERS)
+    site.check(BROWSERS + BROWSERS_WITH_TOKEN * site.setup.asks_for_token)
 
 
 def list_ports_with_logins(site):
@@ -139,13 +171,41 @@ def test_only_an_admin_changes_databases_and_passwords(site):
         assert bool(store.read_consistent().find_database("added")) == (HTTP in list_ports_with_logins(site))
 
 
-@on_setups(MUTUAL_TLS)
+@on_setups(MUTUAL_TLS, soak=())
+def test_a_writers_certificate_writes_only_to_its_database(site):
+    point, node = f"added value=1 {NOW}", site.processes[DATABASE_NODE].agent
+    for caller in (CERTIFIED_READER, FALSE_NODE):
+        site.send(DATABASE_NODE, NODE, caller, "POST", f"/write?db={DATABASE}", point)
+    for caller in (CERTIFIED_WRITER, WRITER_WITH_ADMINS_PASSWORD):
+        site.send(DATABASE_NODE, NODE, caller, "POST", f"/write?db={OTHER_DATABASE}", point)
+        query(site, DATABASE_NODE, NODE, caller, "DROP MEASUREMENT air")
+    assert (read_points(site), list(node.read(OTHER_DATABASE))) == ([POINT], [])
+
+    site.send(DATABASE_NODE, NODE, CERTIFIED_WRITER, "POST", f"/write?db={DATABASE}", point)
+    assert sorted(read_points(site)) == [point, POINT]
+    query(site, DATABASE_NODE, NODE, CERTIFIED_ADMIN, "DROP MEASUREMENT added")
+    assert read_points(site) == [POINT]
+
+
+@on_setups(MUTUAL_TLS, soak=(WITHOUT_RULES,))
+def test_of_the_users_certificates_only_an_admins_creates_an_admin(site):
+    for kind in KINDS:
+        for caller in (VISITOR, CERTIFIED_WRITER, FALSE_NODE, CERTIFIED_ADMIN):
+            assert site.can_create_admin(kind, GRPC, caller) == (caller is CERTIFIED_ADMIN), f"{kind}, as {caller.name}"
+
+
+@on_setups(SECURED_ETCD, long=(SECURED_SERVER_TLS, SECURED_BY_CERTIFICATE), soak=())
+def test_a_local_stranger_creates_no_admin(site):
+    for kind in KINDS:
+        for port in (GRPC, HTTP):
+            for caller in (STRANGER, WRONG_TOKEN, WRITER, LOCAL_PROGRAM):
+                is_admitted = caller is LOCAL_PROGRAM and does_token_suffice(site.setup, port)
+                assert site.can_create_admin(kind, port, caller) == is_admitted, f"{kind}, {port}, as {caller.name}"
+
+
+@on_setups(MUTUAL_TLS, SECURED_ETCD, long=(SECURED_INSECURE, SECURED_SERVER_TLS, SECURED_BY_CERTIFICATE))
 def test_a_valid_ticket_is_no_login(site):
-    """The other tests send no ticket to the routes between nodes."""
-    node = site.processes[DATABASE_NODE].agent
-    snapshot = node.store.read_consistent()
-    group = next(iter(snapshot.policy(DATABASE).groups()))
-    target = f"/shard/read?ticket={make_destination(snapshot, group, group.shards[0], node.node_id).ticket}"
-    for caller in (STRANGER, VISITOR, ADMIN, PEER):
-        has_points = "Oslo" in site.send(DATABASE_NODE, NODE, caller, "GET", target).text
-        assert has_points == (caller is PEER or not site.setup.is_mutual), caller.name
+    callers = [STRANGER, VISITOR, ADMIN, PEER, WRONG_TOKEN, LOCAL_PROGRAM, CERTIFIED_ADMIN, FALSE_NODE]
+    nodes = [PEER] if site.setup.is_mutual else [LOCAL_PROGRAM] if site.setup.asks_for_token else callers
+    for caller in callers:
+        assert site.can_read_with_ticket(caller) == (caller in nodes), caller.name
