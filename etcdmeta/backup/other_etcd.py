@@ -21,12 +21,15 @@ from etcdmeta.model.epochs import Ancestry, ClusterState, compare_states
 from etcdmeta.model.other_etcd import MOVE_STEPS
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
-from etcdmeta.records.transaction import KeyValue
+from etcdmeta.records.transaction import Header, KeyValue
 from etcdmeta.rpc.pb import agent_pb2
 from etcdmeta.store.agent_status import MAX_CONCURRENT_CALLS
 from etcdmeta.threads import Threads
 
 log = logging.getLogger("etcdmeta.backup")
+
+_ID_OF_DELEGATING_AGENT = Header(revision=0).cluster_id
+"""Such an agent does not know etcd's id, and answers with this one."""
 
 
 class EtcdContent(NamedTuple):
@@ -104,7 +107,7 @@ def _read_content(strategy: Strategy, keyspace: Keyspace, deadline: float, endpo
             result = strategy.call("Read", request, deadline=deadline, endpoint=endpoint)
         else:
             result = strategy.read(start, range_end=end, deadline=deadline, endpoint=endpoint)
-        etcd_id = result.header.cluster_id
+        etcd_id = 0 if result.header.cluster_id == _ID_OF_DELEGATING_AGENT else result.header.cluster_id
         records += [KeyValue(key, kv.value, kv.create_revision, kv.mod_revision, kv.version) for kv in result.kvs]
     snapshot = load_snapshot(records)
     if snapshot.cluster is None or snapshot.generation_record is None:

@@ -126,6 +126,16 @@ def test_the_other_agents_tell_of_an_old_etcd_that_demands_a_user(sites):
         start_agent(new, 1)
 
 
+def test_an_agent_that_delegates_is_not_taken_for_another_etcd(sites):
+    old, _ = sites
+    delegating = {"join": (old.agents[1].address,), "delegate": True}
+    start_agent(old, 3, **delegating)
+    old.stop_agent(2)
+    start_agent(old, 2, **delegating)
+    old.stop_agent(2)
+    assert old.etcd.endpoints[0] in start_agent(old, 2).store.strategy.endpoints
+
+
 @pytest.mark.soak
 def test_a_copy_by_the_tools_of_etcd_is_another_etcd(sites, tmp_path):
     """It has the same epoch and the same records."""
