@@ -561,9 +561,8 @@ class Agent:
         if self._directory is None or self._membership is None:
             self._open_store()
             return
-        cluster_id, tokens = self._membership.identity.cluster_id, self._membership.tokens
-        check = OtherEtcdCheck(self.config, self._directory, self._sources, cluster_id, self._times, tokens)
-        self._other_etcd = check
+        identity = self._membership.identity
+        check = self._other_etcd = OtherEtcdCheck(self.config, self._directory, self._sources, identity, self._times)
         await run_in_thread(check.check_move)
         self._open_store()
         self.store.internal.tap(check.note_departures)

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 
 from etcdmeta.agent.config import AgentConfig
-from etcdmeta.agent.datadir import DataDirectory
+from etcdmeta.agent.datadir import DataDirectory, NodeIdentity
 from etcdmeta.agent.sources import MAX_PEERS_ASKED, MetadataSources, connect_agents, connect_etcd, load_sources
 from etcdmeta.agent.status import AgentInfo, live_agent_addresses
 from etcdmeta.agent.times import AgentTimes
@@ -44,8 +44,7 @@ log = logging.getLogger("etcdmeta.agent")
 class OtherEtcdCheck:
     """Call `check_move` before the store is opened, so that a refused node can return to its etcd unchanged.
 
-    ``sources``: those with which the agent starts. ``cluster_id``: that of the node; 0 if it has not joined yet.
-    ``tokens``: see `connect_agents`.
+    ``sources``: those with which the agent starts.
     """
 
     def __init__(
@@ -53,19 +52,19 @@ class OtherEtcdCheck:
         config: AgentConfig,
         directory: DataDirectory,
         sources: MetadataSources,
-        cluster_id: int,
+        identity: NodeIdentity,
         times: AgentTimes,
-        tokens: tuple[str, ...] = (),
     ) -> None:
         self._config = config
-        self._connect = partial(connect_agents, config, tokens=tokens)
+        # Also without credentials, because only the old etcd may want them. No client gets what this reads.
+        self._connect = partial(connect_agents, config, tokens=(identity.token,))
         self._directory = directory
         self._sources = sources
-        self._cluster_id = cluster_id
+        self._cluster_id = identity.cluster_id
         self._times = times
         self._keyspace = Keyspace(config.cluster)
         self._before = load_sources(directory.sources_file) or sources
-        self._is_move_unchecked = bool(cluster_id and sources.etcd) and set(sources.etcd) != set(self._before.etcd)
+        self._is_move_unchecked = bool(self._cluster_id and sources.etcd) and {*sources.etcd} != {*self._before.etcd}
         self._repeating = asyncio.Lock()
         self._node_ids: dict[str, int] = {}
         """By address, what the agents on another etcd have last answered. One may stop just after it was found."""
@@ -120,6 +119,9 @@ class OtherEtcdCheck:
         others = select_cluster(found.others, self._cluster_id)
         if (refusal := find_move_refusal(others, found.own, str(self._sources), other_ways)) is not None:
             raise refusal
+        if found.refusals and not found.has_answer:
+            address, error = next(iter(found.refusals.items()))
+            log.warning("cannot check whether the cluster still runs on another etcd: %s: %s", address, error.message)
         if self._seen is not None:
             self._log_move(self._seen, found.own)
 
