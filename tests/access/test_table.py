@@ -56,6 +56,8 @@ from tests.access.sites import run_site
 from tests.access.table import AUDIENCES, GRPC, HTTP, NODE, read_audiences
 from tests.rigs.nodes import NOW
 
+SECURED_SETUPS = (SECURED_ETCD, SECURED_INSECURE, SECURED_SERVER_TLS, SECURED_BY_CERTIFICATE)
+
 
 @pytest.fixture(scope="module")
 def site(request, tmp_path_factory, etcd_cluster):
@@ -82,8 +84,7 @@ def test_each_route_has_a_row_and_each_row_has_routes(site):
 @on_setups(
     PLAIN,
     MUTUAL_TLS,
-    SECURED_ETCD,
-    long=(SERVER_TLS, WITHOUT_RULES, SECURED_INSECURE, SECURED_SERVER_TLS, SECURED_BY_CERTIFICATE, *PUBLIC_SETUPS),
+    long=(SERVER_TLS, WITHOUT_RULES, *SECURED_SETUPS, *PUBLIC_SETUPS),
     soak=LOOPBACK_SETUPS + VARIANTS + PUBLIC_VARIANTS,
 )
 def test_clients_get_what_the_table_says(site):
@@ -194,7 +195,7 @@ def test_of_the_users_certificates_only_an_admins_creates_an_admin(site):
             assert site.can_create_admin(kind, GRPC, caller) == (caller is CERTIFIED_ADMIN), f"{kind}, as {caller.name}"
 
 
-@on_setups(SECURED_ETCD, long=(SECURED_SERVER_TLS, SECURED_BY_CERTIFICATE), soak=())
+@on_setups(long=(SECURED_ETCD, SECURED_SERVER_TLS, SECURED_BY_CERTIFICATE), soak=())
 def test_a_local_stranger_creates_no_admin(site):
     for kind in KINDS:
         for port in (GRPC, HTTP):
@@ -203,7 +204,7 @@ def test_a_local_stranger_creates_no_admin(site):
                 assert site.can_create_admin(kind, port, caller) == is_admitted, f"{kind}, {port}, as {caller.name}"
 
 
-@on_setups(MUTUAL_TLS, SECURED_ETCD, long=(SECURED_INSECURE, SECURED_SERVER_TLS, SECURED_BY_CERTIFICATE))
+@on_setups(MUTUAL_TLS, long=SECURED_SETUPS)
 def test_a_valid_ticket_is_no_login(site):
     callers = [STRANGER, VISITOR, ADMIN, PEER, WRONG_TOKEN, LOCAL_PROGRAM, CERTIFIED_ADMIN, FALSE_NODE]
     nodes = [PEER] if site.setup.is_mutual else [LOCAL_PROGRAM] if site.setup.asks_for_token else callers

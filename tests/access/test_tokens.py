@@ -4,6 +4,7 @@ import pytest
 
 from etcdmeta.commands.cluster import UpgradeSchema
 from tests.access.callers import ADMIN, LOCAL_PROGRAM, MEMBER, READER, REMOVED_NODE, STRANGER, WRITER, WRONG_TOKEN
+from tests.access.expectations import does_token_suffice
 from tests.access.setups import (
     KINDS,
     SECURED_ALL_READ,
@@ -34,14 +35,21 @@ def check_that_it_has_no_effect(site, caller):
 
 
 @on_setups(SECURED_ETCD, long=(SECURED_SERVER_TLS,), soak=(SECURED_BY_CERTIFICATE, SECURED_ALL_READ))
-def test_before_the_first_admin_only_a_token_admits(site):
-    site.check([STRANGER, WRONG_TOKEN, WRITER, LOCAL_PROGRAM])
-    for caller in (STRANGER, WRONG_TOKEN, WRITER):
-        check_that_it_has_no_effect(site, caller)
+def test_a_local_stranger_gets_nothing_before_and_after_the_first_admin(site):
+    def check_callers():
+        site.check([STRANGER, WRONG_TOKEN, WRITER, LOCAL_PROGRAM])
+        for caller in (STRANGER, WRONG_TOKEN, WRITER):
+            check_that_it_has_no_effect(site, caller)
+        assert site.can_read_with_ticket(LOCAL_PROGRAM)
 
-    assert site.can_read_with_ticket(LOCAL_PROGRAM)
+    check_callers()
     for kind in KINDS:
         assert site.can_create_admin(kind, HTTP, LOCAL_PROGRAM), kind
+    site.create_admin()
+    check_callers()
+    site.check([ADMIN], ports=(HTTP, NODE))
+    for kind in KINDS:
+        assert site.can_create_admin(kind, GRPC, LOCAL_PROGRAM) == does_token_suffice(site.setup, GRPC), kind
 
 
 @on_setups(long=(SECURED_INSECURE,), soak=())
