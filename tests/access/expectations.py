@@ -23,7 +23,6 @@ class Outcome(Enum):
 
 ADMITTED, FORBIDDEN = {Outcome.ADMITTED}, {Outcome.FORBIDDEN}
 REFUSED = {Outcome.UNAUTHORIZED, Outcome.FORBIDDEN}
-_VALID_TOKENS = (Token.OWN, Token.MEMBER)
 
 
 @dataclass
@@ -46,11 +45,6 @@ def can_connect(setup: Setup, port: str, caller: Caller) -> bool:
     return caller.uses_tls and (is_trusted or not setup.is_mutual)
 
 
-def does_token_suffice(setup: Setup, port: str) -> bool:
-    """With TLS but no client authority, clients of the gRPC port get only the last row and what a rule ``*`` allows."""
-    return setup.asks_for_token and not (port == GRPC and setup.has_tls)
-
-
 def expect(setup: Setup, kind: str, history: History, caller: Caller, probe: Probe, rule: Rule) -> set[Outcome]:
     """Returns the outcomes that the manual allows."""
     port = probe.route.port
@@ -64,7 +58,7 @@ def expect(setup: Setup, kind: str, history: History, caller: Caller, probe: Pro
         return FORBIDDEN
     if port == HTTP and setup.http_host != LOOPBACK and not (setup.is_insecure or (setup.has_tls and caller.uses_tls)):
         return FORBIDDEN
-    if does_token_suffice(setup, port) and caller.token in _VALID_TOKENS:
+    if setup.asks_for_token and caller.token in (Token.OWN, Token.MEMBER):
         return ADMITTED
     if rule.certificate in _find_rights(setup, port, caller):
         return ADMITTED
@@ -96,7 +90,7 @@ def _is_forbidden_to_browser(caller: Caller, probe: Probe, rule: Rule) -> bool:
 def _find_rights(setup: Setup, port: str, caller: Caller) -> set[str]:
     """The values of the column *Certificate* that include a caller who can connect."""
     rights = {"any"}
-    if port == HTTP or not offers_tls(setup, port) or (setup.asks_for_token and caller.token not in _VALID_TOKENS):
+    if port == HTTP or not offers_tls(setup, port) or setup.asks_for_token:
         return rights
     if not setup.is_mutual:
         return rights | {"read"} if setup.lets_all_read else rights

@@ -28,7 +28,6 @@ from tests.access.callers import (
     WRITER_WITH_ADMINS_PASSWORD,
     WRONG_TOKEN,
 )
-from tests.access.expectations import does_token_suffice
 from tests.access.probes import ANY_METHOD, POINT
 from tests.access.setups import (
     ALL_READ,
@@ -200,7 +199,7 @@ def test_a_local_stranger_creates_no_admin(site):
     for kind in KINDS:
         for port in (GRPC, HTTP):
             for caller in (STRANGER, WRONG_TOKEN, WRITER, LOCAL_PROGRAM):
-                is_admitted = caller is LOCAL_PROGRAM and does_token_suffice(site.setup, port)
+                is_admitted = caller is LOCAL_PROGRAM
                 assert site.can_create_admin(kind, port, caller) == is_admitted, f"{kind}, {port}, as {caller.name}"
 
 

@@ -4,7 +4,6 @@ import pytest
 
 from etcdmeta.commands.cluster import UpgradeSchema
 from tests.access.callers import ADMIN, LOCAL_PROGRAM, MEMBER, READER, REMOVED_NODE, STRANGER, WRITER, WRONG_TOKEN
-from tests.access.expectations import does_token_suffice
 from tests.access.setups import (
     KINDS,
     SECURED_ALL_READ,
@@ -49,7 +48,7 @@ def test_a_local_stranger_gets_nothing_before_and_after_the_first_admin(site):
     check_callers()
     site.check([ADMIN], ports=(HTTP, NODE))
     for kind in KINDS:
-        assert site.can_create_admin(kind, GRPC, LOCAL_PROGRAM) == does_token_suffice(site.setup, GRPC), kind
+        assert site.can_create_admin(kind, GRPC, LOCAL_PROGRAM), kind
 
 
 @on_setups(long=(SECURED_INSECURE,), soak=())
