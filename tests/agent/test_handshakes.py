@@ -90,7 +90,9 @@ def mutual(
     store: MetaStore, authority: Authority, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[InProcessAgent]:
     tls = write(tmp_path_factory.mktemp("mutual"), authority.server(), authority.pem)
-    rules = Rules.parse(read=["*.example"], execute=["ops.db.example", "node-*.db.example"], join=["node-*.db.example"])
+    rules = Rules.parse(
+        read=["*.example", "dashboard"], execute=["ops.db.example", "node-*.db.example"], join=["node-*.db.example"]
+    )
     with agent(store, tls, rules) as (serving, _):
         yield serving
 
