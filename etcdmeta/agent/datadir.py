@@ -19,11 +19,12 @@ from typing import Self
 from etcdmeta.agent.directory_lock import DirectoryLock
 from etcdmeta.durable_files import create_folder, replace_file
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, InvalidInput
+from etcdmeta.model.node_token import TOKEN_FILE
 from etcdmeta.quoting import quote_path
 from etcdmeta.reading import MAX_SETTINGS_BYTES, read_file, read_json
 from etcdmeta.replication.gate_file import Floor, GateFile
 from etcdmeta.store.file_modes import access_of_strangers, is_own_group
-from etcdmeta.store.token_file import TOKEN_FILE, read_token
+from etcdmeta.store.token_file import read_token
 
 log = logging.getLogger("etcdmeta.agent")
 

@@ -19,6 +19,7 @@ from etcdmeta.agent.sources import connect_agents, select_tokens
 from etcdmeta.commands.join import placeholder_host
 from etcdmeta.consensus.base import Strategy
 from etcdmeta.errors import (
+    AccessRefused,
     ClusterDestroyed,
     ClusterRestored,
     ConflictPersists,
@@ -206,9 +207,13 @@ class NodeMembership:
             with self._noticing_elections(store.strategy, timeout):
                 return join_node(store, request, timeout=timeout)
         agents = connect_agents(self._config, self._config.join, tokens=self.tokens)
-        with closing(agents), self._noticing_elections(agents, timeout):
-            response: pb.JoinResponse = agents.call("Join", request, deadline=time.monotonic() + timeout)
-            return response
+        try:
+            with closing(agents), self._noticing_elections(agents, timeout):
+                response: pb.JoinResponse = agents.call("Join", request, deadline=time.monotonic() + timeout)
+                return response
+        except AccessRefused as error:  # Its "this agent" is not the one that starts.
+            message = f"the agent of --join ({', '.join(self._config.join)}) answers: {error.message}"
+            raise type(error)(message, value=error.value, rule=error.rule, remedy=error.remedy) from error
 
     # --- failed attempts
 

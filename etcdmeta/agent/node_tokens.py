@@ -13,16 +13,16 @@ from enum import Enum, auto
 
 from etcdmeta.agent.datadir import hash_secret
 from etcdmeta.errors import EtcdMetaError, Unauthenticated, Unavailable
+from etcdmeta.model.node_token import TOKEN_FORMAT, TOKEN_PLACES
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.store import MetaStore
-from etcdmeta.store.token_file import TOKEN_FILE, TOKEN_FORMAT
 from etcdmeta.threads import run_in_thread
 
 _FIRST_SCHEMA_WITH_TOKENS = 2
 _MAX_TOKENS = 2
 """Of one request. An agent sends its own, and that with which it has joined."""
-TOKEN_RULE = "an agent that has credentials lends them only to programs with a node's token"
+TOKEN_RULE = "an agent that has credentials serves only local programs with a node's token"
 
 
 class TokenHolder(Enum):
@@ -134,7 +134,7 @@ def _require_member(holder: TokenHolder, tokens: Sequence[str]) -> None:
         problem = "this agent requires the token of a member of its cluster" + (", and got another" if tokens else "")
     raise Unauthenticated(
         problem,
-        rule=f"{TOKEN_RULE}; a client sends that only to localhost and loopback addresses",
-        remedy=f"name the file {TOKEN_FILE} of a member's data directory in --token-file, or in token_file in Python; "
+        rule=TOKEN_RULE,
+        remedy=f"name a member's {TOKEN_PLACES}, in --token-file, or in token_file in Python; "
         "see `etcdmeta help access`",
     )

@@ -186,7 +186,7 @@ def _check_separation(tls: ServerTls, cluster_issuers: frozenset[bytes], own: by
         raise ConfigurationInvalid(
             f"the users' authority {tls.user_ca} is not separate from {tls.client_ca}",
             value=str(tls.user_ca),
-            rule="it has another name, and is not signed by the cluster's authority, whose certificates etcd trusts",
+            rule="it must have another name than the cluster's authority, which etcd trusts, and not be signed by that",
             remedy="create an authority of its own, as `etcdmeta help production` shows",
         )
     if _read_issuer(own) not in cluster_issuers:

@@ -1,4 +1,4 @@
-"""Nodes that run with ``--insecure``, which waives TLS."""
+"""Nodes that run with ``--insecure``, which waives TLS and tokens."""
 
 from __future__ import annotations
 
@@ -20,4 +20,4 @@ def find_insecure_nodes(snapshot: Snapshot) -> tuple[int, ...]:
 def warn_of_insecure_nodes(node_ids: Collection[int]) -> Iterator[str]:
     """One sentence for all these nodes, or none."""
     if node_ids:
-        yield f"--insecure waives TLS on {name_nodes(node_ids)}: set up mutual TLS, and remove that flag"
+        yield f"--insecure waives TLS and tokens on {name_nodes(node_ids)}: remove it; other machines need mutual TLS"

@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import os
-import re
 import stat
 from pathlib import Path
 
 from etcdmeta.errors import ConfigurationInvalid
+from etcdmeta.model.node_token import TOKEN_FORMAT, TOKEN_PLACES, refuse_token_as_file
 from etcdmeta.quoting import quote_path
 from etcdmeta.reading import MAX_SETTINGS_BYTES, expand_home, read_text
 from etcdmeta.store.file_modes import KUBERNETES_REMEDY, access_of_strangers
-
-TOKEN_FILE = "token"
-TOKEN_FORMAT = re.compile(r"[0-9a-f]{64}")
-"""The secret of the node's identity. Each cache has the hashes of these, so every agent can check it without etcd."""
 
 
 def read_token(file: str | Path) -> str:
     """Raises `ConfigurationInvalid`, whose message has nothing of the content."""
     path = expand_home(file)
-    origin = f"an agent writes the file {TOKEN_FILE} into its data directory when it starts"
+    refuse_token_as_file(path.name)
+    origin = f"an agent writes {TOKEN_PLACES}, when it starts"
     try:
         with path.open("rb") as stream:
             status = os.fstat(stream.fileno())
@@ -29,8 +26,8 @@ def read_token(file: str | Path) -> str:
         raise ConfigurationInvalid(
             f"cannot read the token file {path}: {error.strerror}",
             value=str(path),
-            rule=f"{origin}, and only its own user can read that",
-            remedy="start the agent first; give a program of another user a private copy of the file",
+            rule=f"{origin}; only its own user can read that",
+            remedy="check the path, or start the agent first; give another user's program a private copy of the file",
         ) from None
     if not TOKEN_FORMAT.fullmatch(token):
         raise ConfigurationInvalid(

@@ -161,6 +161,15 @@ def test_a_running_agent_remembers_the_token_of_a_node_that_etcd_has_lost(etcd_c
             assert store.snapshot().find_node(node_id) is None
 
 
+def test_a_token_in_place_of_its_file_is_not_shown(rig):
+    token = NodeIdentity().token
+    with pytest.raises(errors.ConfigurationInvalid, match="in place of its file") as refusal:
+        MetaStore.open("local://", token_file=token)
+    answer = rig.run(f"node list -vv --token-file {token}")
+    assert (answer.code, "in place of its file" in answer.text) == (2, True)
+    assert token not in f"{refusal.value} {refusal.value.value} {answer.text}"
+
+
 @pytest.mark.parametrize("damage", ["deleted", "changed", "readable"])
 def test_the_start_mends_the_token_file(tmp_path, rig, damage):
     config = AgentConfig(

@@ -292,7 +292,7 @@ def test_ok_names_the_databases_that_nobody_checks(site: OperatedSite) -> None:
 def test_ok_names_the_nodes_that_waive_tls(site: OperatedSite) -> None:
     site.start(2, insecure=True)  # becomes node 1
     site.create(nodes=1)
-    warning = "--insecure waives TLS on n1:"
+    warning = "--insecure waives TLS and tokens on n1:"
     for command in ("health", "check --any-version"):
         screen = site.run(f"etcdmeta {command}")
         assert (screen.code, warning in screen.out + screen.messages) == (0, True), screen.out + screen.err

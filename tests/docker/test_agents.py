@@ -167,7 +167,9 @@ def test_the_comment_of_the_file_leads_to_a_stored_point_and_to_logins(agents: C
 
 
 def test_health_names_the_nodes_as_insecure(agents: Compose) -> None:
-    assert "--insecure waives TLS on n1, n2, n3:" in run_in(agents, "agent-1", "etcdmeta health 2>&1 || true")
+    assert "--insecure waives TLS and tokens on n1, n2, n3:" in run_in(
+        agents, "agent-1", "etcdmeta health 2>&1 || true"
+    )
 
 
 def ask_until(compose: Compose, name: str, status: int, path: str, body: str | None = None) -> str:

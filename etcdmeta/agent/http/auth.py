@@ -38,6 +38,7 @@ from etcdmeta.store import MetaStore
 from etcdmeta.threads import run_in_thread
 
 _is_on_this_machine = lru_cache(4096)(is_loopback)  # Parsing the address costs as much as all other checks.
+_SEND_TOKEN = "send a member's token as `Authorization: Bearer …`; see `etcdmeta help access`"
 
 
 class PortRules(NamedTuple):
@@ -133,21 +134,19 @@ class Authenticator:
         if self._tokens is not None and (tokens := _list_tokens(request)):
             try:
                 await self._tokens.require(tokens)
-            except Unauthenticated:
+            except Unauthenticated as error:
                 self._refusals.note_wrong_token(request)
-                raise
+                raise Unauthenticated(error.message, remedy=f"sign in, or {_SEND_TOKEN}") from None
             return None
         if self._passwords.has_had_admin():
             return await self._passwords.sign_in(request)
         if self._port.is_open_without_admin and not (self._tokens is not None and self._tokens.do_nodes_send_them()):
             return None
-        raise PermissionDenied(
-            "error authorizing query: create admin user first",
-            rule="the first admin cannot be created over HTTP"
-            if self._tokens is None
-            else "this agent has credentials, so a client needs a login or a node's token, also on loopback",
-            remedy="`etcdmeta user create admin --admin`",
-        )
+        rule, remedy = "the first admin cannot be created over HTTP", "`etcdmeta user create admin --admin`"
+        if self._tokens is not None:
+            rule = "this agent has credentials, so a client needs a login or a node's token, also on loopback"
+            remedy += f", or {_SEND_TOKEN}"
+        raise PermissionDenied("error authorizing query: create admin user first", rule=rule, remedy=remedy)
 
     @contextmanager
     def _counting_not_allowed(self, request: web.Request) -> Iterator[None]:
@@ -198,7 +197,7 @@ def _require_token_of_node(holder: TokenHolder) -> None:
         raise PermissionDenied(
             "a request between nodes lacks the token of a node",
             rule=TOKEN_RULE,
-            remedy="send it as `Authorization: Bearer …`; see `etcdmeta help access`",
+            remedy=_SEND_TOKEN,
         )
 
 

@@ -31,7 +31,7 @@ from etcdmeta.agent.node_tokens import list_tokens
 from etcdmeta.agent.resolver import Resolver
 from etcdmeta.errors import Unavailable
 from etcdmeta.model.names import is_loopback
-from etcdmeta.store.token_file import TOKEN_FORMAT
+from etcdmeta.model.node_token import TOKEN_FORMAT
 
 CONNECT_TIMEOUT_SECONDS = 10.0
 SILENCE_TIMEOUT_SECONDS = 600.0

@@ -15,6 +15,7 @@ from etcdmeta.agent.http.cluster_state import explain_refused_agent, require_cre
 from etcdmeta.commands.user import has_had_admin
 from etcdmeta.errors import AccessRefused, TooManyRequests, Unauthenticated, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import User
+from etcdmeta.model.node_token import TOKEN_FORMAT
 from etcdmeta.store import MetaStore
 from etcdmeta.store.logins import Logins
 from etcdmeta.threads import run_in_thread
@@ -111,6 +112,12 @@ def _credentials(request: web.Request) -> tuple[str, str]:
     if request.query.get("u") and request.query.get("p"):
         return request.query["u"], request.query["p"]
     scheme, _, text = request.headers.get("Authorization", "").partition(" ")
+    if scheme.lower() == "bearer" and TOKEN_FORMAT.fullmatch(text):
+        raise Unauthenticated(
+            "this agent takes no node's token",
+            rule="only one with credentials does, unless it has mutual TLS or --insecure",
+            remedy="send a user and a password",
+        )
     if scheme.lower() == "basic":
         try:
             text = base64.b64decode(text, validate=True).decode()

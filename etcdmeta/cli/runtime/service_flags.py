@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from etcdmeta.cli.runtime.settings import CliSettings, Setting
+from etcdmeta.model.node_token import TOKEN_FILE
 from etcdmeta.report.printed_commands import OWN_TOKEN_FILE
 
 if TYPE_CHECKING:
@@ -26,8 +27,6 @@ def select_service_flags(config: AgentConfig, settings: CliSettings, environ: Ma
 
     If only the service can use its credentials, the flags have none, so that the operator's own settings supply them.
     """
-    from etcdmeta.store.token_file import TOKEN_FILE  # `etcdmeta agent --help` does not wait for the store
-
     location = _select_location(config, settings)
     if _has_private_password(settings, environ) or _has_private_files(settings, environ):
         return location

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from etcdmeta.cli.tree import LOG_FORMATS, OUTPUT_FORMATS
 from etcdmeta.errors import ConfigurationInvalid, InvalidDuration
+from etcdmeta.model.node_token import refuse_token_as_file
 from etcdmeta.reading import MAX_SETTINGS_BYTES, expand_home, parse_toml, read_text
 from etcdmeta.report.printed_commands import without_password
 
@@ -85,6 +86,7 @@ class CliSettings:
         self.file = _load_file(_find_file(flags, environ), context, environ)
         self._settings = {spec.name: self._resolve(spec, flags, environ) for spec in _SETTING_SPECS}
         self._refuse_password_in_flag()
+        refuse_token_as_file(Path(self.get("token-file") or "").name)
         if (self.get("cert") is None) != (self.get("key") is None):
             raise ConfigurationInvalid(
                 "only one of client certificate and private key is set",
