@@ -33,7 +33,7 @@ def check_that_it_has_no_effect(site, caller):
     assert not site.can_read_with_ticket(caller), caller.name
 
 
-@on_setups(SECURED_ETCD, long=(SECURED_SERVER_TLS,), soak=(SECURED_BY_CERTIFICATE, SECURED_ALL_READ))
+@on_setups(SECURED_ETCD, soak=(SECURED_SERVER_TLS, SECURED_BY_CERTIFICATE, SECURED_ALL_READ))
 def test_a_local_stranger_gets_nothing_before_and_after_the_first_admin(site):
     def check_callers():
         site.check([STRANGER, WRONG_TOKEN, WRITER, LOCAL_PROGRAM])

@@ -8,7 +8,7 @@ from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.errors import InvalidAddress
 from etcdmeta.model.names import mask_destination, mask_user
 
-_REMEDY = "give CREATE SUBSCRIPTION on stdin to `etcdmeta query -`; see `etcdmeta help influxql`"
+_REMEDY = "give CREATE SUBSCRIPTION on stdin to the command query, with - as TEXT; see `etcdmeta help influxql`"
 
 
 def has_user(urls: Sequence[str]) -> bool:
