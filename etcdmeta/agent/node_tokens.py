@@ -91,7 +91,7 @@ class NodeTokens:
         return cluster is None or cluster.schema_version >= _FIRST_SCHEMA_WITH_TOKENS
 
     async def identify(self, tokens: Sequence[str]) -> TokenHolder:
-        """Raises `Unavailable` if only etcd could say."""
+        """Finds whose the tokens are. Raises `Unavailable` if only etcd could say."""
         holder = self._find_holder(tokens)
         if holder is TokenHolder.STRANGER and any(map(TOKEN_FORMAT.fullmatch, tokens)):
             await self._refresh.run()
@@ -99,7 +99,7 @@ class NodeTokens:
         return holder
 
     async def require(self, tokens: Sequence[str]) -> Callable[[], object] | None:
-        """Raises `Unauthenticated` and `Unavailable`. Returns `Access.confirm`."""
+        """Requires a member's token, and returns `Access.confirm`. Raises `Unauthenticated` and `Unavailable`."""
         holder = await self.identify(tokens)
         _require_member(holder, tokens)
         return None if holder is TokenHolder.THIS_NODE else lambda: _require_member(self._find_holder(tokens), tokens)

@@ -24,7 +24,7 @@ from etcdmeta.agent.certificate_expiry import find_expiries
 from etcdmeta.consensus.channels import file_stamps
 from etcdmeta.consensus.tls_files import load_authority, load_certificate
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
-from etcdmeta.model.certificates import list_certificates, read_host_names, read_signing
+from etcdmeta.model.certificates import Signing, list_certificates, read_host_names, read_signing
 from etcdmeta.quoting import quote_path
 from etcdmeta.store.file_modes import KUBERNETES_REMEDY
 
@@ -162,10 +162,12 @@ class ServerCertificates:
         key, chain = _load_own_certificate(tls, (https, server, client))
         of_cluster = _load_authority(tls.client_ca, "client authority", (server, client))
         of_users = _load_authority(tls.user_ca, "users' authority", (server,))
-        own = list_certificates(chain)[0]
-        issuers = frozenset(read_signing(der).subject for der in list_certificates(of_cluster))
+        with _naming_faults(f"the certificate {tls.cert}"):
+            own, *_ = list_certificates(chain)
+        issuers = frozenset[bytes]()
         if tls.user_ca is not None:
-            _check_separation(tls, issuers, own, list_certificates(of_users))
+            issuers = frozenset(signing.subject for signing in _read_signings(tls.client_ca, of_cluster))
+            _check_separation(tls, issuers, own, _read_signings(tls.user_ca, of_users))
         self._context, self._mutual_tls, self._cluster_issuers = https, MutualTls(server, client), issuers
         self._own.add(own)
         self.host_names = read_host_names(chain)
@@ -180,9 +182,22 @@ def _read_issuer(der: bytes) -> bytes:
     return read_signing(der).issuer
 
 
-def _check_separation(tls: ServerTls, cluster_issuers: frozenset[bytes], own: bytes, of_users: list[bytes]) -> None:
+def _read_signings(path: Path | None, pem: bytes) -> list[Signing]:
+    """Reads the names of the authorities in a file. OpenSSL may have skipped a damaged one, as in a comment."""
+    try:
+        return [read_signing(der) for der in list_certificates(pem)]
+    except (ValueError, IndexError):
+        raise ConfigurationInvalid(
+            f"cannot use {path}: it has a damaged certificate",
+            value=str(path),
+            rule="each line BEGIN CERTIFICATE must begin a whole certificate, even in a comment",
+            remedy="delete that certificate from the file",
+        ) from None
+
+
+def _check_separation(tls: ServerTls, cluster_issuers: frozenset[bytes], own: bytes, of_users: list[Signing]) -> None:
     """Raises `ConfigurationInvalid` unless `ServerCertificates.is_of_cluster` can tell the two authorities apart."""
-    if any(cluster_issuers.intersection(read_signing(der)) for der in of_users):
+    if any(signing.subject in cluster_issuers or signing.issuer in cluster_issuers for signing in of_users):
         raise ConfigurationInvalid(
             f"the users' authority {tls.user_ca} is not separate from {tls.client_ca}",
             value=str(tls.user_ca),

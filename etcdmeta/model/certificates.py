@@ -31,12 +31,12 @@ class Signing(NamedTuple):
 
 
 def list_certificates(pem: bytes) -> list[bytes]:
-    """The certificates of a PEM file that TLS has accepted, as DER."""
+    """Returns the certificates of a PEM file as DER. Raises ValueError."""
     return [base64.b64decode(text) for text in _CERTIFICATE.findall(pem)]
 
 
 def read_signing(der: bytes) -> Signing:
-    """For a certificate that TLS has accepted."""
+    """Reads the names in a certificate. Raises ValueError or IndexError if it is damaged."""
     _algorithm, issuer, _validity, subject, *_ = _list_signed_parts(der)
     return Signing(subject, issuer)
 

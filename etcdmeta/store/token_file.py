@@ -14,7 +14,7 @@ from etcdmeta.store.file_modes import KUBERNETES_REMEDY, access_of_strangers
 
 
 def read_token(file: str | Path) -> str:
-    """Raises `ConfigurationInvalid`, whose message has nothing of the content."""
+    """Reads a token from its file. Raises `ConfigurationInvalid`, whose message has nothing of the content."""
     path = expand_home(file)
     refuse_token_as_file(path.name)
     origin = f"an agent writes {TOKEN_PLACES}, when it starts"

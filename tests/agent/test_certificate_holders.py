@@ -276,3 +276,14 @@ def test_the_authority_of_users_needs_mutual_tls(tmp_path):
     without_authority = certs.write(tmp_path, certs.Authority().server(), None)
     with pytest.raises(errors.ConfigurationInvalid, match="add --tls-client-ca"):
         replace(without_authority, user_ca=tmp_path / "users.pem")
+
+
+def test_text_that_openssl_ignores_is_no_defect(authorities, tmp_path):
+    """Only with the users' authority does the agent read the cluster's file itself."""
+    load, cluster = authorities
+    retired = b"# -----BEGIN CERTIFICATE-----\n# retired\n# -----END CERTIFICATE-----\n"
+    assert ServerCertificates(certs.write(tmp_path, cluster.server(), retired + cluster.pem)).host_names == {
+        "localhost"
+    }
+    with pytest.raises(errors.ConfigurationInvalid, match=r"ca\.pem: it has a damaged certificate"):
+        load(certs.Authority().pem, cluster_pem=retired + cluster.pem)
