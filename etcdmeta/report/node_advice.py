@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import FLAPPING_COUNT, FLAPPING_WINDOW, Node
-from etcdmeta.model.health import (
-    ShardStatus,
-    format_seconds,
-)
+from etcdmeta.model.health import Health, ShardStatus, count_kinds, format_seconds
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.node_preferences import TierLookup
 from etcdmeta.model.other_etcd import MOVE_STEPS, find_etcd_split
@@ -19,6 +17,30 @@ from etcdmeta.model.times import format_time
 from etcdmeta.quoting import quote_text
 from etcdmeta.report.advice import MAX_NODES_IN_COMMAND, Advice, find_target_nodes, show_nodes
 from etcdmeta.report.data_loss_advice import force_best_copy
+
+
+def rank_down_nodes(statuses: Iterable[ShardStatus], down_node_ids: Iterable[int]) -> list[int]:
+    """All these nodes, which are down or impaired. Each makes most shards available that the earlier ones do not.
+
+    Among equals, the node that helps more unhealthy shards comes first, and then the given order counts.
+    """
+    helped, added, kinds = Counter[int](), Counter[int](), defaultdict[int, list[tuple[list[int], int]]](list)
+    for status, number in count_kinds(statuses):
+        if status.health is not Health.OK:
+            helpers = [owner.node_id for owner in status.owners if _serves_on_return(status, owner.node_id)]
+            for node_id in helpers:
+                helped[node_id] += number
+                if not status.ready:
+                    added[node_id] += number
+                    kinds[node_id].append((helpers, number))
+    left, ranked = sorted(down_node_ids, key=lambda node_id: -helped[node_id]), list[int]()
+    while left:
+        ranked.append(best := max(left, key=added.__getitem__))
+        left.remove(best)
+        for helpers, number in kinds[best]:
+            while helpers:  # They share the list, so each shard is taken off only once.
+                added[helpers.pop()] -= number
+    return ranked
 
 
 def advise_on_down_nodes(snapshot: Snapshot, node_ids: Sequence[int], now: int, max_nodes: int = 3) -> list[Advice]:

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from etcdmeta.model.health import (
-    Health,
-    NodeAvailability,
-    ShardStatus,
-)
+from etcdmeta.model.health import Health, NodeAvailability, ShardStatus, count_kinds
 from etcdmeta.model.moves import PlannedMove
 from etcdmeta.model.names import format_policy, pluralize
 from etcdmeta.model.plans import PlanState
@@ -35,7 +31,7 @@ from etcdmeta.report.data_loss_advice import (
 )
 from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
 from etcdmeta.report.misplaced import advise_on_misplaced_shard
-from etcdmeta.report.node_advice import advise_on_down_nodes
+from etcdmeta.report.node_advice import advise_on_down_nodes, rank_down_nodes
 from etcdmeta.report.repair_advice import advise_on_space_for_repair
 
 
@@ -53,8 +49,7 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
     targets = find_target_nodes(snapshot)
 
     # First come the steps that lose no points.
-    advice = advise_on_down_nodes(snapshot, list_down_owners(status), now)
-    advice += advise_on_impaired_nodes(snapshot, list_troubled_owners(status), now)
+    advice = advise_on_owners(snapshot, [status], list_down_owners(status), now)
     advice += advise_on_catching_up(snapshot, [(status, 1)], len(status.owners))
     advice += advise_on_missing_space(snapshot, [status], len(status.owners))
     advice += restart_blocked_copies(status, plans, targets)
@@ -81,6 +76,18 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
     if advice or status.health is Health.OK:
         return advice
     return _explain_why_nothing_helps(snapshot, status, targets, now)
+
+
+def advise_on_owners(
+    snapshot: Snapshot, statuses: Sequence[ShardStatus], down_ids: list[int], now: int, max_nodes: int = 3
+) -> list[Advice]:
+    """Return how to start these nodes, and to mend the owners that have an impairment; the most helpful node first."""
+    owners = (owner for status, _ in count_kinds(statuses) if not status.is_deleted for owner in status.owners)
+    impaired = {owner.node_id for owner in owners if owner.impairment}
+    ranked = rank_down_nodes(statuses, [*down_ids, *sorted(impaired)])
+    start = advise_on_down_nodes(snapshot, [node for node in ranked if node not in impaired], now, max_nodes)
+    mend = advise_on_impaired_nodes(snapshot, [node for node in ranked if node in impaired], now, max_nodes)
+    return mend + start if impaired.intersection(ranked[:1]) else start + mend
 
 
 def lacks_nodes(status: ShardStatus) -> bool:
@@ -196,7 +203,3 @@ def list_down_owners(status: ShardStatus) -> list[int]:
 
 def list_unreachable_owners(status: ShardStatus) -> list[int]:
     return [owner.node_id for owner in status.owners if owner.capabilities.is_unreachable]
-
-
-def list_troubled_owners(status: ShardStatus) -> list[int]:
-    return [owner.node_id for owner in status.owners if owner.impairment]

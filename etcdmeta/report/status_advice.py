@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
-from etcdmeta.model.health import (
-    Health,
-    ShardStatus,
-    count_kinds,
-)
+from etcdmeta.model.health import Health, ShardStatus, count_kinds
 from etcdmeta.model.moves import find_active_moves, find_silent_targets
 from etcdmeta.model.names import format_policy
 from etcdmeta.model.plans import PlanState
@@ -19,16 +14,14 @@ from etcdmeta.model.states import OwnerStatus
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import CHECK_ETCD, WATCH_COPIES, Advice, find_target_nodes
 from etcdmeta.report.copy_advice import advise_on_catching_up, advise_on_missing_space, cancel_copy
-from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
 from etcdmeta.report.misplaced import advise_on_misplaced, are_matching_targets_in_shared_zone
-from etcdmeta.report.node_advice import advise_on_down_nodes
 from etcdmeta.report.repair_advice import advise_on_space_for_repair, is_repair_left_to_plans
 from etcdmeta.report.shard_advice import (
     add_node_or_lower_replicas,
+    advise_on_owners,
     is_repairable,
     lacks_nodes,
     list_down_owners,
-    list_troubled_owners,
     list_unreachable_owners,
 )
 
@@ -51,11 +44,10 @@ def advise_on_shards(
     samples = [status for status, _ in counted]
     if samples[0].health is Health.UNKNOWN:
         return [CHECK_ETCD]
-    unhealthy = _select_unhealthy(counted)
-    down = _rank_down_nodes(unhealthy)
+    unhealthy = [(status, number) for status, number in counted if status.health is not Health.OK]
+    down = sorted({node for status, _ in unhealthy for node in list_down_owners(status)})
 
-    advice = advise_on_down_nodes(snapshot, down, now, max_nodes)
-    advice += advise_on_impaired_nodes(snapshot, _all_troubled_nodes(samples), now, max_nodes)
+    advice = advise_on_owners(snapshot, statuses, down, now, max_nodes)
     if not down and not filtered:
         advice += islice(_show_stuck_plans(snapshot), 1)
     advice += advise_on_missing_space(snapshot, samples, max_nodes)
@@ -68,26 +60,6 @@ def advise_on_shards(
     if advice and not filtered:
         advice += _resume_first_paused_plan(snapshot)
     return advice
-
-
-def _select_unhealthy(counted: _CountedShards) -> _CountedShards:
-    return [(status, number) for status, number in counted if status.health is not Health.OK]
-
-
-def _rank_down_nodes(unhealthy: _CountedShards) -> list[int]:
-    """The owners that are down. Those with most unavailable shards come first, then those with most unhealthy ones."""
-    affected, unavailable = Counter[int](), Counter[int]()
-    for status, number in unhealthy:
-        for node in list_down_owners(status):
-            affected[node] += number
-            if not status.ready:
-                unavailable[node] += number
-    return sorted(affected, key=lambda node: (-unavailable[node], -affected[node], node))
-
-
-def _all_troubled_nodes(samples: Sequence[ShardStatus]) -> list[int]:
-    """The nodes with an impairment that own a shard which is not deleted."""
-    return sorted({node for status in samples if not status.is_deleted for node in list_troubled_owners(status)})
 
 
 def _cancel_first_stalled_copy(snapshot: Snapshot, samples: Sequence[ShardStatus]) -> list[Advice]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from etcdmeta.model.moves import PlannedMove
@@ -14,7 +16,7 @@ from etcdmeta.report.status_advice import advise_on_shards
 from tests.report.plan_snapshots import node_record, plan_record, put_plan
 from tests.report.snapshots import DAY, NOW, SNAPSHOT_INFO, ClusterBuilder, owner
 from tests.report.test_shard_advice import BY_HAND, build_cluster, copying, plan, suggest
-from tests.report.test_storage_problems import FULL, report
+from tests.report.test_storage_problems import FULL, HANGS, report
 
 
 def view_of(cluster, **options):
@@ -124,3 +126,43 @@ def test_a_paused_plan_is_named_only_beside_other_advice_for_the_whole_cluster()
     assert suggest_for_all(degraded) == ("shard explain 1", "plan apply 3")
     assert suggest_for_all(degraded, filtered=True) == ("shard explain 1",)
     assert suggest_for_all(healthy) == ()
+
+
+# --- Which node comes first
+
+ONE_MARKED = [owner(1, "failed", catch_up_attempt=0), owner(2)]
+
+
+def owned_by(*node_ids):
+    return [owner(node_id) for node_id in node_ids]
+
+
+@pytest.mark.parametrize(
+    ("shards", "down", "hanging", "order"),
+    [
+        pytest.param([*[owned_by(1, 2)] * 4, ONE_MARKED], {1, 2}, (), [2, 1], id="marked"),
+        pytest.param([ONE_MARKED], {1, 2}, (), [2, 1], id="one shard"),
+        pytest.param([[owner(1, damage="torn"), owner(2)]], {1, 2}, (), [2, 1], id="damaged"),
+        pytest.param([*[owned_by(1, 2)] * 3, owned_by(3)], {1, 2, 3}, (), [1, 3, 2], id="what it adds"),
+        pytest.param([*[owned_by(1, 4)] * 3, owned_by(2)], {1, 2}, (), [2, 1], id="unavailable before degraded"),
+        pytest.param([ONE_MARKED], {1}, (2,), [2, 1], id="impaired before down"),
+        pytest.param([ONE_MARKED], (), (1, 2), [2, 1], id="both impaired"),
+    ],
+)
+def test_the_node_that_brings_back_most_is_named_first(shards, down, hanging, order):
+    cluster = ClusterBuilder()
+    for node_id in range(1, 5):
+        cluster.node(node_id, live=node_id not in down)
+    for node_id in hanging:
+        report(cluster, HANGS, node_id)
+    cluster.policy("db", "p", replicas=2)
+    cluster.group(1, ("db", "p"), "2026-11-23", dict(enumerate(shards, 1)))
+    view = view_of(cluster)
+
+    def named(advice):
+        return [int(found[1]) for step in advice if (found := re.search(r"n(\d) \(h", step.remark))]
+
+    assert named(advise_on_shards(view.snapshot, view.statuses, NOW)) == order
+    assert named(advise_on_shards(view.snapshot, view.statuses, NOW, max_nodes=1))[0] == order[0]
+    if len(shards) == 1:
+        assert named(advise_on_one(view)) == order
