@@ -32,7 +32,7 @@
 # ETCDMETA_HTTP_PORT_1…3    the agents' HTTP ports on loopback: status page, metrics, InfluxQL, /write with a password
 
 x-etcd: &etcd
-  image: ${ETCDMETA_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.6.14}
+  image: ${ETCDMETA_ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.6.18}
   restart: unless-stopped
   stop_grace_period: 15s
   networks: [etcd]

@@ -59,19 +59,20 @@ def _find_size_warning(member: MemberStatus, assumed_quota: int) -> str | None:
 
 # --- Known defects of etcd releases, from etcd's release notes
 
-_DEFECTS_BY_FIX: tuple[tuple[tuple[int, int, int], str], ...] = (
-    ((3, 5, 3), "can lose consistency"),
-    ((3, 5, 8), "a watch can go back in time"),
-    ((3, 5, 13), "a watch can lose events after a compaction"),
-    ((3, 5, 17), "half of a transaction can be stored"),
-    ((3, 5, 18), "a watch can miss a deletion"),
-    ((3, 5, 28), "reads can be stale after a member was paused"),
-    ((3, 5, 33), "permissions can leak"),
-)
-"""(release that fixed the defect, what the defect is). It affects the earlier releases of the same minor version."""
+_FIXES_BY_DEFECT = {
+    "can lose consistency": [(3, 5, 3)],
+    "a watch can go back in time": [(3, 5, 8)],
+    "a watch can lose events after a compaction": [(3, 5, 13)],
+    "half of a transaction can be stored": [(3, 5, 17)],
+    "a watch can miss a deletion": [(3, 5, 18)],
+    "reads can be stale after a member was paused": [(3, 5, 28)],
+    "permissions can leak": [(3, 5, 33), (3, 6, 14), (3, 7, 1)],
+    "its libraries have known vulnerabilities": [(3, 5, 37), (3, 6, 18), (3, 7, 5)],
+}
+"""The releases that fixed each defect. It affects the earlier releases of the same minor version."""
 
-_RECOMMENDED_RELEASES = {(3, 5): (3, 5, 33), (3, 6): (3, 6, 14), (3, 7): (3, 7, 1)}
-_UPGRADE_ADVICE = "run 3.5.33, 3.6.14, 3.7.1 or newer"
+_SAFE_RELEASES = {fix[:2]: fix for fix in sorted(fix for fixes in _FIXES_BY_DEFECT.values() for fix in fixes)}
+_UPGRADE_ADVICE = f"run {', '.join('.'.join(map(str, release)) for release in _SAFE_RELEASES.values())} or newer"
 
 
 def find_known_defects(version: str) -> list[str]:
@@ -83,6 +84,4 @@ def find_known_defects(version: str) -> list[str]:
     minor = release[:2]
     if minor < (3, 5):
         return ["is out of support"]
-    defects = [defect for fixed_in, defect in _DEFECTS_BY_FIX if minor == fixed_in[:2] and release < fixed_in]
-    is_old = release < _RECOMMENDED_RELEASES.get(minor, release)
-    return defects or (["has known defects"] if is_old else [])
+    return [text for text, fixes in _FIXES_BY_DEFECT.items() for fix in fixes if fix[:2] == minor and release < fix]

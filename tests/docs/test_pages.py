@@ -358,7 +358,7 @@ def test_the_configuration_file_is_valid(tmp_path: Path) -> None:
     [
         (r"\b0\.[1-6]\.0\b|(?:[Rr]eleases?|[Vv]ersions?|etcdmeta|[Aa]gents of) (?:up to )?0\.[1-6]\b", "changes"),
         (r"100,000 ids", "recovery"),
-        (r"3\.5\.33", "production"),
+        (r"3\.5\.37", "production"),
     ],
     ids=["older releases", "the margin of ids", "the recommended versions of etcd"],
 )

@@ -36,7 +36,7 @@ class Member(MemberStatus):
     """The status of a member, or of an agent."""
 
     endpoint: str
-    version: str = "3.6.14"
+    version: str = "3.6.18"
     member_id: int = 1
     is_leader: bool = False
     leader: int = 7
@@ -136,20 +136,23 @@ def test_judge_unreadable_records() -> None:
     ("version", "count"),
     [
         ("3.4.23", 1),
-        ("3.5.1", 7),
-        ("3.5.3", 6),
-        ("3.5.12", 5),
-        ("3.5.16", 4),
-        ("3.5.17", 3),
-        ("3.5.18", 2),
-        ("3.5.28", 1),
-        ("3.5.33", 0),
-        ("3.6.0", 1),
-        ("3.6.14", 0),
-        ("3.7.0", 1),
-        ("3.7.1", 0),
+        ("3.5.1", 8),
+        ("3.5.3", 7),
+        ("3.5.12", 6),
+        ("3.5.16", 5),
+        ("3.5.17", 4),
+        ("3.5.18", 3),
+        ("3.5.28", 2),
+        ("3.5.33", 1),
+        ("3.5.37", 0),
+        ("3.6.0", 2),
+        ("3.6.17", 1),
+        ("3.6.18", 0),
+        ("3.7.0", 2),
+        ("3.7.4", 1),
+        ("3.7.5", 0),
         ("4.0.0", 0),
-        ("3.6.0-rc.1", 1),
+        ("3.6.0-rc.1", 2),
         ("unknown", 0),
     ],
 )
@@ -159,8 +162,8 @@ def test_known_defects_of_etcd_releases(version: str, count: int) -> None:
 
 def test_warnings() -> None:
     assert find_member_warnings(answers(Member("a"), Member("b"))) == []
-    (warning,) = find_member_warnings(answers(Member("a"), Member("b", version="3.5.33")))
-    assert "different versions: 3.5.33, 3.6.14" in warning
+    (warning,) = find_member_warnings(answers(Member("a"), Member("b", version="3.5.37")))
+    assert "different versions: 3.5.37, 3.6.18" in warning
     large = answers(Member("a", db_size=1843 << 20))
     assert "1843 MiB; etcd stops accepting writes at 2048 MiB (etcd's default" in find_member_warnings(large)[0]
     assert find_member_warnings(large, quota=8 << 30) == []
@@ -168,6 +171,7 @@ def test_warnings() -> None:
     assert "6554 MiB; etcd stops accepting writes at 8192 MiB" in find_member_warnings(larger, quota=8 << 30)[0]
     old = answers(Member("a", version="3.5.7"))
     assert "back in time" in find_member_warnings(old)[0]
+    assert find_member_warnings(old)[0].endswith("; run 3.5.37, 3.6.18, 3.7.5 or newer")
     assert find_member_warnings(old, any_version=True) == []
 
 
@@ -186,7 +190,7 @@ def test_downgrade_is_reported_once() -> None:
 
 def test_agent_versions_are_not_checked_for_etcd_defects() -> None:
     (warning,) = find_member_warnings(answers(*AGENTS), are_agents=True)
-    assert warning == "agents of different versions: 0.1.0, 3.6.14"
+    assert warning == "agents of different versions: 0.1.0, 3.6.18"
 
 
 @pytest.mark.parametrize(
