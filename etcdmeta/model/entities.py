@@ -763,6 +763,8 @@ class Liveness(Record):
     - ``reports_jobs``: every agent sets it, because 0.7.0 warns of a node without it.
     - ``probes``: None if the node does not use the port between nodes.
     - ``insecure``: the agent runs with ``--insecure``, which waives TLS.
+    - ``certificate_end``: when the first of the certificates that the node uses expires. 0 if it has none, or if that
+      is unknown. ``certificate_setting``: the setting that names its file, such as ``tls-cert``.
     """
 
     node_id: Id
@@ -792,6 +794,8 @@ class Liveness(Record):
     jobs: tuple[JobReport, ...] = ()
     probes: ProbeReport | None = None
     insecure: bool = False
+    certificate_end: int = 0
+    certificate_setting: str = ""
 
     def has_same_problems(self, other: "Liveness") -> bool:
         """Whether both records say the same about the database and the storage."""

@@ -273,6 +273,8 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         metrics_address=_optional(words),
         database_unchecked=st.booleans(),
         insecure=st.booleans(),
+        certificate_end=times,
+        certificate_setting=words,
         reports_jobs=st.booleans(),
         jobs=st.lists(st.builds(JobReport, name=words, can_run=st.booleans(), gave_up_at=times), max_size=3).map(tuple),
         load=_optional(
