@@ -49,23 +49,18 @@ def health(
     timeout: float = ASK_SECONDS,
     quota: int = DEFAULT_QUOTA_BYTES,
     lenient: bool = False,
-    critical_shards: bool = False,
+    any_version: bool = False,
 ) -> HealthReport:
     """Check etcd, the local cache, the nodes and the shards. An etcd that does not answer is a verdict, not an error.
 
     ``quota``: etcd's quota in bytes, for members that do not report theirs.
-    ``lenient``: troubles of copies, plans, disks and storage are only warnings, as long as every shard is served.
-    ``critical_shards``: an unavailable shard makes the verdict unavailable, and not only degraded.
+    ``lenient``: only ask whether etcd and the nodes run, and every shard is served. Other troubles become warnings.
+    ``any_version``: accept an etcd release with known defects.
     Raises `AccessRefused` and `SchemaTooNew`.
     """
     check_seconds(timeout)
     found, troubles = collect_health(
-        store,
-        are_agents=uses_agents(store),
-        timeout=timeout,
-        quota=quota,
-        lenient=lenient,
-        critical_shards=critical_shards,
+        store, are_agents=uses_agents(store), timeout=timeout, quota=quota, any_version=any_version, lenient=lenient
     )
     return HealthReport(judge(troubles), list_reasons(troubles), list_warnings(troubles), found)
 

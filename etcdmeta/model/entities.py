@@ -699,7 +699,7 @@ class NodeProblem(FrozenModel):
     """Something that a live node cannot do.
 
     - ``detail``: the cause, for people. ``since``: when it has begun. ``until``: when it will end, 0 if unknown.
-    - ``fails_clients``: writes or reads of the node's clients keep failing, so the cluster is degraded.
+    - ``fails_clients``: writes or reads of the node's clients keep failing.
     - ``node_ids``, ``database_ids``: some of the other nodes, and of the databases, that it concerns.
     - ``is_widespread``: the node cannot reach over a third of the nodes, so it may be the one that is cut off.
     """

@@ -14,22 +14,19 @@ from typing import Any, NamedTuple
 
 from etcdmeta.agent.sources import PEERS_ENDPOINT
 from etcdmeta.cache.state import FollowerState
-from etcdmeta.model.capabilities import Impairment
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.disks import DiskLevel
-from etcdmeta.model.entities import StorageProblemKind
-from etcdmeta.model.health import DAMAGED, Health, HealthSummary
-from etcdmeta.model.names import list_some, name_nodes, pluralize
+from etcdmeta.model.health import DAMAGED, Health
+from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.outages import NO_MAJORITY
 from etcdmeta.model.shard_index import nodes_of
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.advice import Advice
-from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth, count_nodes
+from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth
 from etcdmeta.report.databases import make_database_listing
 from etcdmeta.report.disk_advice import advise_on_watermarks
 from etcdmeta.report.disks import find_disks_above
-from etcdmeta.report.etcd_warnings import find_member_warnings
-from etcdmeta.report.health_check import find_snapshot_warnings
+from etcdmeta.report.etcd_troubles import find_cache_trouble, find_etcd_troubles, join_troubles
 from etcdmeta.report.health_listing import EtcdMemberItem, make_member_item
 from etcdmeta.report.history import make_history_listing
 from etcdmeta.report.items import Id, Item, Time
@@ -43,7 +40,6 @@ from etcdmeta.report.shard_json import make_status_listing, size_json
 from etcdmeta.report.shard_overview import (
     CONDITION_NAMES,
     OWNER_SYMBOLS,
-    PROBLEM_NAMES,
     ShardProblem,
     describe_problem,
     find_problems,
@@ -51,13 +47,11 @@ from etcdmeta.report.shard_overview import (
 from etcdmeta.report.shard_status import (
     ShardFilter,
     StatusView,
+    describe_cache_problem,
     evaluate_current_shards,
     evaluate_shards,
-    find_status_troubles,
 )
-from etcdmeta.report.shard_troubles import count_shard_troubles
-from etcdmeta.report.troubles import find_health_troubles
-from etcdmeta.report.verdicts import Trouble, TroubleKind, judge, list_reasons, list_steps, list_warnings
+from etcdmeta.report.verdicts import Trouble, judge, list_reasons, list_steps, list_warnings
 from etcdmeta.store import MetaStore
 from etcdmeta.store.history import HistoryFilter
 from etcdmeta.store.metastore import read_member_statuses
@@ -65,6 +59,8 @@ from etcdmeta.store.recent_history import RecentHistory
 
 MAX_LISTED = 10
 """Shards and warnings in the summary, the largest shards, and operations in the history."""
+_MAX_CAUSES = 3
+"""Beside the verdict. Further troubles are among the warnings."""
 ENDPOINT_TIMEOUT_SECONDS = 5.0
 """How long the endpoints may take to answer, as in `etcdmeta health` without ``--timeout``."""
 
@@ -112,7 +108,7 @@ def read_state(store: MetaStore, flags: Mapping[str, str], of_etcd: Sequence[Tro
     view = evaluate_current_shards(store, snapshot, ShardFilter(), max_age=MAX_CACHE_AGE_SECONDS)
     copies = view.statuses.of_kind(lambda status: any(owner.status == OwnerStatus.COPYING for owner in status.owners))
     listings: dict[str, Listing[Any]] = {
-        "summary": _summarise(view, [*of_etcd, *_find_health_troubles(store, view)], store.cluster_name, flags),
+        "summary": _summarise(view.with_troubles(join_troubles(of_etcd, view.findings)), store.cluster_name, flags),
         "copies": make_status_listing(view, copies),
         "plans": make_plan_listing([describe_plan(snapshot, plan) for plan in snapshot.plans() if not plan.has_ended]),
     }
@@ -164,20 +160,19 @@ def read_members(store: MetaStore, *, are_agents: bool) -> tuple[dict[str, Docum
     """Return the document ``members``, and the troubles of the agent's endpoints. Works without a majority."""
     members = read_member_statuses(store.strategy, time.monotonic() + ENDPOINT_TIMEOUT_SECONDS, without=PEERS_ENDPOINT)
     found = ClusterHealth(members, store.freshness(), are_agents=are_agents)
-    troubles = find_health_troubles(found, None, time.time_ns())
-    of_etcd = [trouble for trouble in troubles if trouble.kind is TroubleKind.ETCD]
-    steps = list_steps(of_etcd) or [Advice(remark=reason) for reason in list_reasons(troubles)]
+    of_etcd = find_etcd_troubles(found, any_version=True)  # The page has no way to accept an old release.
+    problem = describe_cache_problem(found.cache)
+    troubles = join_troubles(of_etcd, [find_cache_trouble(problem, found.cache.problem)] if problem else [])
     summary = {
         "verdict": judge(troubles),
         "cause": NO_MAJORITY if found.has_no_majority else None,
         "answering": found.running,
         "withoutLeader": found.without_leader,
         "areAgents": are_agents,
-        "advice": _format_steps(steps, {}),
+        "advice": _format_steps(list_steps(of_etcd), {}),
     }
     items = [make_member_item(endpoint, member, are_agents) for endpoint, member in members.items()]
-    warnings = [*find_member_warnings(members, are_agents=are_agents), *found.unchecked]
-    listing = Listing(EtcdMemberItem, items, summary=summary, warnings=warnings)
+    listing = Listing(EtcdMemberItem, items, summary=summary)
     return {"members": Document.of(listing, SnapshotInfo.of(store.latest(), found.cache.age))}, of_etcd
 
 
@@ -225,53 +220,27 @@ def read_explanation(store: MetaStore, shard_id: int, flags: Mapping[str, str]) 
     return Document.of(make_explanation_listing(view, explanations, flags), view.snapshot_info)
 
 
-def _find_health_troubles(store: MetaStore, view: StatusView) -> list[Trouble]:
-    """Those that `etcdmeta health` would add to the view's own. The document ``members`` covers etcd and the cache."""
-    found = ClusterHealth(
-        {},
-        store.freshness(),
-        count_nodes(view.snapshot, view.now),
-        warnings=list(find_snapshot_warnings(view.snapshot, view.now)),
-        shard_troubles=count_shard_troubles(view.snapshot, view.statuses, view.now),
-    )
-    troubles = find_health_troubles(found, view.snapshot, view.now)
-    return [trouble for trouble in troubles if trouble.kind is not TroubleKind.CACHE]
-
-
-def _summarise(view: StatusView, of_health: Sequence[Trouble], cluster: str, flags: Mapping[str, str]) -> Listing[Any]:
+def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str]) -> Listing[Any]:
     """The size of the result does not depend on the number of shards."""
     worst = [status for status in view.statuses[:MAX_LISTED] if status.health not in (Health.OK, Health.UNKNOWN)]
     listing, problems = make_status_listing(view, worst), find_problems(view.statuses)
-    warnings = [*list_warnings(of_health), *view.warnings]
+    reasons = list_reasons(view.findings)
+    warnings = [*reasons[_MAX_CAUSES:], *list_warnings(view.findings), *view.warnings]
     if len(warnings) > MAX_LISTED:
-        warnings[MAX_LISTED:] = [f"{len(warnings) - MAX_LISTED:,} more: `etcdmeta shard status`"]
-    known = view
-    if view.summary.verdict is Health.UNKNOWN:
-        known = evaluate_shards(view.snapshot, view.snapshot_info, ShardFilter(), now=view.now)
-    verdict, advice = view.summary.verdict, view.advise()
-    of_verdict, causes = _describe_cause(view.summary, problems), view.describe_causes()
-    if not view.problem:  # Otherwise the verdict is unknown, and the document `members` has the reason.
-        of_shards = find_status_troubles(view)
-        verdict = judge([*of_shards, *of_health])
-        other_causes = _name_other_causes(of_health, of_shards)
-        causes = [*other_causes, *causes]
-        # The advice on shards covers neither those causes, nor a node that is down and owns no shards.
-        is_node_down = any(trouble.kind is TroubleKind.NODE_DOWN for trouble in of_health)
-        if other_causes or (is_node_down and view.summary.verdict is Health.OK):
-            advice.insert(0, Advice("etcdmeta health", "shows what to do"))
-        advice += _name_damaged_nodes(problems)
-    # Many nodes have many troubles at once, which must not hide the shards that are unavailable.
-    is_urgent = view.summary.verdict is Health.UNAVAILABLE
-    causes = [of_verdict, *causes] if is_urgent else [*causes, of_verdict]
+        warnings[MAX_LISTED:] = [f"{len(warnings) - MAX_LISTED:,} more: `etcdmeta health`"]
+    known = (
+        evaluate_shards(view.snapshot, view.snapshot_info, ShardFilter(), now=view.now) if view.is_outdated else view
+    )
+    advice = [*view.advise(), *(() if view.problem else _name_damaged_nodes(problems))]
+    counts = f"{pluralize(view.summary.shards, 'shard')} on {pluralize(view.summary.nodes, 'node')}"
     summary = {
         **listing.summary,
-        "verdict": verdict,
         "cluster": cluster,
-        "cause": " · ".join(causes),
+        "cause": add_connection_flags(" · ".join(reasons[:_MAX_CAUSES]), flags) or counts,
         "problems": [describe_problem(problem) for problem in problems],
-        "advice": _format_steps(advice, flags),
+        "advice": _format_steps(advice or ([Advice("etcdmeta health", "shows it all")] if reasons else []), flags),
         "cacheProblem": view.problem or None,
-        "lastKnownVerdict": None if known.summary.verdict is Health.UNKNOWN else known.summary.verdict,
+        "lastKnownVerdict": None if known.is_outdated else known.summary.verdict,
     }
     return replace(listing, summary=summary, warnings=[add_connection_flags(text, flags) for text in warnings])
 
@@ -285,41 +254,11 @@ def _name_damaged_nodes(problems: Iterable[ShardProblem]) -> Iterator[Advice]:
             yield Advice("etcdmeta shard status --state damaged", f"shows the {copies} on {nodes}")
 
 
-def _name_other_causes(of_health: Sequence[Trouble], of_shards: Sequence[Trouble]) -> list[str]:
-    """The worst reason of each kind that neither `etcdmeta shard status` nor `_describe_cause` names."""
-    named = {TroubleKind.NODE_DOWN, TroubleKind.COPIES, *(trouble.kind for trouble in of_shards)}
-    causes = []
-    for kind in dict.fromkeys(trouble.kind for trouble in of_health if trouble.kind not in named):
-        causes += list_reasons(trouble for trouble in of_health if trouble.kind is kind)[:1]
-    return causes
-
-
 def _format_steps(advice: Iterable[Advice], flags: Mapping[str, str]) -> list[dict[str, str]]:
     return [
         {"command": add_connection_flags(command, flags), "remark": add_connection_flags(remark, flags)}
         for command, remark in advice
     ]
-
-
-def _describe_cause(summary: HealthSummary, problems: list[ShardProblem]) -> str:
-    """``11 of 10,000 shards · node down: n7, n31 · failed: n40``."""
-    if summary.verdict is Health.UNKNOWN:
-        return "the agent's data is too old"
-    shards = pluralize(summary.shards, "shard")
-    silent = tuple(node for node in summary.down if node not in summary.databases_down)
-    down = {"down": silent, "database down": summary.databases_down}  # also nodes without shards
-    causes = {kind: nodes for kind, nodes in down.items() if nodes}
-    for problem in problems:
-        # Zones and labels do not affect the verdict, and `StatusView.describe_causes` names the impairments.
-        if problem.kind not in {"zone", "misplaced", Impairment.UNREACHABLE, *StorageProblemKind}:
-            causes.setdefault(problem.kind, tuple(sorted(problem.nodes)))
-    if summary.verdict is Health.OK or summary.verdict not in summary.by_health:
-        parts = [f"{shards} on {pluralize(summary.nodes, 'node')}"]
-    else:
-        parts = [f"{summary.by_health[summary.verdict]:,} of {shards}"]
-    for kind, nodes in list(causes.items())[:2]:
-        parts.append(PROBLEM_NAMES[kind] + (f": {list_some([f'n{node}' for node in nodes], 3)}" if nodes else ""))
-    return " · ".join(parts)
 
 
 class _MapFacts(NamedTuple):

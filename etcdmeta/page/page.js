@@ -103,8 +103,8 @@ function showVerdict() {
   const etcd = documents.members?.summary;
   const problem = connection.problem || (summary?.cacheProblem && (etcd?.cause ?? "the agent cannot follow etcd"));
   if (!summary && !problem) return;
-  const state = problem ? "unknown" : summary.verdict;
-  const verdict = problem ? "out of date" : state;
+  const state = connection.problem ? "unknown" : summary.verdict;
+  const verdict = problem && state === "unknown" ? "out of date" : state;
   const time = connection.currentAt && formatTime(connection.currentAt);
   const facts = problem
     ? [summary?.lastKnownVerdict && `last known ${summary.lastKnownVerdict}`, time ? `as of ${time}` : "age unknown"]
@@ -266,7 +266,7 @@ function copyProgress({ shardId, source, progress, catchingUp, damage }) {
 }
 
 function showMembers() {
-  const { items = [], summary, warnings = [], error = "Asking …" } = documents.members ?? {};
+  const { items = [], summary, error = "Asking …" } = documents.members ?? {};
   const kind = summary?.areAgents ? "agents, through which this one reaches it," : "members";
   show("member-counts", summary ? `${summary.answering} of ${items.length} ${kind} answer` : error);
   show("members", items.map(({ endpoint, version, leader, learner, dbSize, alarms, problem }) => {
@@ -278,7 +278,6 @@ function showMembers() {
       element("small", {}, joined(version, dbSize && `${number(Math.ceil(dbSize / 2 ** 20))} MiB`, alarms, problem)),
     );
   }));
-  show("member-notes", warnings.map((text) => note(text)));
 }
 
 /** In UTC, as the command line shows the spans of shards. */
@@ -396,8 +395,7 @@ function showSummary() {
     items.length && element("p", { className: "links" }, "Worst shards:", items.map((s) => shardLink(s.shardId, s.health))),
     summary.problems.map((text) => note(text)),
   );
-  const forEtcd = documents.members?.summary?.advice ?? [];
-  const steps = [...forEtcd, ...withDiskAdvice(summary), ...warnings.map((text) => ({ remark: `Warning: ${text}` }))];
+  const steps = [...withDiskAdvice(summary), ...warnings.map((text) => ({ remark: `Warning: ${text}` }))];
   show("advice", adviceItems(steps));
 }
 

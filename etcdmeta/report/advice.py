@@ -27,6 +27,7 @@ class Advice(NamedTuple):
 
 MAKE_ROOM = "add or start a node, or lower the policy's replicas"
 CHECK_ETCD = Advice("etcdmeta health", "the data is not current")
+SEE_SHARDS = Advice("etcdmeta shard status", "shows why, and whether to wait or to act")
 WATCH_COPIES = Advice("etcdmeta shard status --copying --watch")
 AFTER_RESTORE = (
     Advice("etcdmeta cluster recover --dry-run", "shows what the agents still have"),

@@ -18,14 +18,11 @@ from etcdmeta.model.names import name_nodes
 from etcdmeta.model.outages import MAJORITY_RULE
 from etcdmeta.report.busy_nodes import BusyNodeItem, list_busy_nodes
 from etcdmeta.report.disks import find_filling_disks
-from etcdmeta.report.insecure_nodes import find_insecure_nodes, warn_of_insecure_nodes
 from etcdmeta.report.node_problems import NodeProblemItem, find_unreachable_nodes, make_all_problem_items
-from etcdmeta.report.unchecked_databases import find_unchecked_databases, warn_of_unchecked_databases
 
 if TYPE_CHECKING:
     from etcdmeta.model.entities import DiskUsage, NodeLoad, StorageProblem
     from etcdmeta.model.snapshot import Snapshot
-    from etcdmeta.report.verdicts import Trouble
     from etcdmeta.store import Freshness, MemberStatus
 
 MAX_CACHE_AGE_SECONDS = 30.0
@@ -91,9 +88,7 @@ class ClusterHealth:
     - ``catching_up``: number of shards with an owner that catches up, on a node that runs and can store.
     - ``hold``: see `summarise_hold`.
     - ``damaged_copies``: number of owners that are damaged.
-    - ``shard_troubles``: the result of `count_shard_troubles`, on which the alerts about shards rest, too.
-    - ``plan_troubles``: what is wrong with running plans, such as ``plan 1 is blocked``.
-    - ``job_troubles``: the result of `find_job_troubles`, which needs more than the snapshot.
+    - ``shard_troubles``: the number of shards with each trouble of copies.
     """
 
     members: Mapping[str, MemberStatus | EtcdMetaError]
@@ -107,8 +102,6 @@ class ClusterHealth:
     hold: Mapping[str, object] = field(default_factory=lambda: {"held": None, "keptFiles": None})
     damaged_copies: int = 0
     shard_troubles: Mapping[str, int] = field(default_factory=dict)
-    plan_troubles: Sequence[str] = ()
-    job_troubles: Sequence[Trouble] = ()
 
     @property
     def answering(self) -> list[MemberStatus]:
@@ -146,53 +139,31 @@ class ClusterHealth:
         return sorted({alarm for member in self.answering for alarm in member.etcd_alarms})
 
     @property
-    def unchecked(self) -> list[str]:
-        """One sentence for each part that the verdict does not cover."""
-        sentences = []
-        if len(self.reporting) < len(self.answering):
-            sentences.append("etcd's version, leader and size were not checked: it shows them only to its user root")
-        sentences += warn_of_unchecked_databases(self.nodes.unchecked_databases)
-        return [*sentences, *warn_of_insecure_nodes(self.nodes.insecure)]
-
-    @property
     def problems(self) -> dict[str, EtcdMetaError]:
         """The errors of the endpoints that do not answer."""
         return {endpoint: answer for endpoint, answer in self.members.items() if isinstance(answer, EtcdMetaError)}
 
 
 def count_nodes(snapshot: Snapshot, now: int) -> NodeCounts:
-    live = 0
-    total, down, flapping = 0, [], []
-    for node in snapshot.nodes():
-        condition = condition_of(node, snapshot.is_live(node.id), now)
-        if condition is NodeCondition.REMOVING:
-            continue
-        total += 1
-        live += snapshot.is_live(node.id) is True
-        # A node that is still starting is not down, unless its agent has already found that no database answers.
-        if condition is NodeCondition.DOWN or snapshot.database_problem(node.id):
-            down.append(node.id)
-        liveness = snapshot.liveness(node.id)
-        if liveness is not None and liveness.is_flapping(now):
-            flapping.append(node.id)
-    planned = tuple(node.id for node in snapshot.nodes() if node.is_in_maintenance(now))
-    databases_down = tuple(filter(snapshot.database_problem, down))
-    storage_problems, filling_disks = snapshot.all_storage_problems(), find_filling_disks(snapshot)
-    unchecked, clocks = find_unchecked_databases(snapshot), tuple(find_clock_offsets(snapshot))
+    conditions = {node.id: condition_of(node, snapshot.is_live(node.id), now) for node in snapshot.nodes()}
+    counted = [node_id for node_id, condition in conditions.items() if condition is not NodeCondition.REMOVING]
+    reports = {node_id: report for node_id in conditions if (report := snapshot.liveness(node_id))}
+    # A node that is still starting is not down, unless its agent has already found that no database answers.
+    down = [each for each in counted if conditions[each] is NodeCondition.DOWN or snapshot.database_problem(each)]
     return NodeCounts(
-        total,
-        live,
-        down,
-        flapping,
-        databases_down,
-        planned,
-        storage_problems,
-        filling_disks,
-        unchecked,
-        clocks,
+        total=len(counted),
+        live=sum(snapshot.is_live(node_id) is True for node_id in counted),
+        down=down,
+        flapping=[node_id for node_id in counted if node_id in reports and reports[node_id].is_flapping(now)],
+        databases_down=tuple(filter(snapshot.database_problem, down)),
+        in_maintenance=tuple(node.id for node in snapshot.nodes() if node.is_in_maintenance(now)),
+        storage_problems=snapshot.all_storage_problems(),
+        filling_disks=find_filling_disks(snapshot),
+        unchecked_databases=tuple(node_id for node_id, report in reports.items() if report.database_unchecked),
+        clock_offsets=tuple(find_clock_offsets(snapshot)),
         busy=find_busy_nodes(snapshot),
         busy_items=tuple(list_busy_nodes(snapshot)),
         problems=make_all_problem_items(snapshot),
         unreachable=tuple(find_unreachable_nodes(snapshot)),
-        insecure=find_insecure_nodes(snapshot),
+        insecure=tuple(node_id for node_id, report in reports.items() if report.insecure),
     )

@@ -16,11 +16,12 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import Relief, find_reliefs
 from etcdmeta.report.advice import Advice
-from etcdmeta.report.disks import find_disks_above, name_filling_disks
+from etcdmeta.report.disks import find_disks_above, name_disks
 from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
 from etcdmeta.report.leftover_files import make_leftover_items
 from etcdmeta.report.leftover_notices import format_delete_on_nodes
 from etcdmeta.report.storage_advice import advise_on_storage, mend_storage
+from etcdmeta.report.trouble_kinds import TroubleKind
 
 _MAX_NODES = 3
 """For how many nodes a step is repeated."""
@@ -55,8 +56,8 @@ def find_rebalance_warnings(snapshot: Snapshot, now: int) -> list[str]:
     reliefs = find_reliefs_of(snapshot, [node.id for node in snapshot.nodes()], now)
     left = [relief for relief in reliefs if not (relief.moves and relief.is_enough)]
     steps = _relieve(snapshot, left, offer_rebalance=False)
-    findings = name_filling_disks({relief.node_id: relief.disk for relief in left})
-    return [f"{finding}. {_join_steps(steps)}" for finding in findings]
+    finding = TroubleKind.DISK_NEARLY_FULL.wording.format(name_disks({relief.node_id: relief.disk for relief in left}))
+    return [f"{finding}. {_join_steps(steps)}"] if left else []
 
 
 def _join_steps(advice: Iterable[Advice]) -> str:

@@ -56,8 +56,3 @@ def find_filling_disks(snapshot: Snapshot) -> dict[int, DiskUsage]:
 def name_disks(disks: Mapping[int, DiskUsage]) -> str:
     """``n2 (93 %), n3 (91 %)``."""
     return list_some([f"n{node_id} ({percent_used(disk)} %)" for node_id, disk in disks.items()])
-
-
-def name_filling_disks(disks: Mapping[int, DiskUsage]) -> list[str]:
-    """One phrase if there are any: ``disk above the high watermark: n2 (93 %)``."""
-    return [f"disk above the high watermark: {name_disks(disks)}"] if disks else []

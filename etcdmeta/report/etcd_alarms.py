@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 
 from etcdmeta.errors import Unavailable
 from etcdmeta.report.advice import Advice
+from etcdmeta.report.trouble_kinds import TroubleKind
+from etcdmeta.report.verdicts import Trouble
 
 if TYPE_CHECKING:
     from etcdmeta.store import MetaStore
@@ -23,16 +25,12 @@ _WAYS_OUT = {
 }
 
 
-def describe_alarm(alarm: str) -> str:
-    """``etcd is full, and accepts no changes (alarm NOSPACE)``."""
-    return f"{_CAUSES.get(alarm, 'etcd has a problem')}, and accepts no changes (alarm {alarm})"
-
-
-def advise_on_alarms(alarms: Collection[str]) -> list[Advice]:
+def find_alarm_troubles(alarms: Collection[str]) -> list[Trouble]:
+    """They share their steps, because the first would hide those of the others."""
     steps = [Advice(remark=_WAYS_OUT.get(alarm, "See `etcdctl alarm list`.")) for alarm in alarms]
     if "NOSPACE" in alarms:
         steps.append(Advice("etcdmeta help faults", 'has the commands, under "A full etcd"'))
-    return steps
+    return [Trouble.of(TroubleKind.ETCD_ALARM, _CAUSES.get(a, "etcd has a problem"), a, steps=steps) for a in alarms]
 
 
 def read_alarms(store: MetaStore, timeout: float | None = None) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""The part of `etcdmeta.report.troubles` that is about the endpoints, and about the local cache that follows them.
+"""Finds the troubles of the endpoints, and of the local cache that follows them.
 
 If the store connects to agents instead of etcd (``--endpoints agent://…``), the agents are judged in place of etcd's
 members.
@@ -6,19 +6,16 @@ members.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator, Mapping
-from functools import partial
+from collections.abc import Iterable, Iterator, Sequence
 
-from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored, EtcdMetaError, NotInitialised, Unavailable
-from etcdmeta.model.health import Health
-from etcdmeta.model.names import pluralize
 from etcdmeta.model.outages import MAJORITY_RULE, Silence, describe_failure, silence_of
-from etcdmeta.report.advice import Advice
-from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth
-from etcdmeta.report.text import format_age
-from etcdmeta.report.verdicts import Trouble, TroubleKind
+from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, Advice
+from etcdmeta.report.cluster_health import ClusterHealth
+from etcdmeta.report.etcd_alarms import find_alarm_troubles
+from etcdmeta.report.etcd_warnings import DEFAULT_QUOTA_BYTES, find_member_troubles
+from etcdmeta.report.trouble_kinds import TroubleKind as Kind
+from etcdmeta.report.verdicts import Trouble
 
 MAX_REVISION_LAG = 5_000
 """A member that is more revisions behind than this is lagging. Smaller differences arise because members are not asked
@@ -36,51 +33,38 @@ _REPLACE_REMOVED_MEMBERS = (
 # --- The endpoints
 
 
-def find_endpoint_troubles(found: ClusterHealth) -> Iterator[Trouble]:
-    """There are none if no endpoint was asked. They share their steps, because one cause has many signs."""
-    steps = partial(_advise_on_endpoints, found)
-    for severity, words in _judge_endpoints(found) if found.members else ():
-        yield Trouble(TroubleKind.ETCD, severity, words, steps)
-    if any(silence_of(error) is Silence.TIMED_OUT for error in found.problems.values()):
-        step = Advice(remark="If it runs, but is slow, for example to sign in, raise --timeout.")
-        yield Trouble(TroubleKind.SLOW_ENDPOINT, Health.DEGRADED, steps=lambda: [step])
+def find_etcd_troubles(
+    found: ClusterHealth, quota: int = DEFAULT_QUOTA_BYTES, *, any_version: bool = False
+) -> list[Trouble]:
+    """Those of the endpoints share their steps, because one cause has many signs. See `find_member_troubles`."""
+    steps = _advise_on_endpoints(found)
+    return [
+        *(Trouble.of(kind, words, steps=steps) for kind, words in _judge_endpoints(found) if found.members),
+        *find_alarm_troubles(found.alarms),
+        *find_member_troubles(found, quota, any_version=any_version),
+    ]
 
 
-def _judge_endpoints(found: ClusterHealth) -> Iterator[tuple[Health, str]]:
-    problems = _format_problems({name: e for name, e in found.problems.items() if name not in found.without_leader})
-    if not found.running:
-        yield Health.UNAVAILABLE, f"no endpoint answers: {problems}"
-        return
-    yield from _judge_agents(found) if found.are_agents else _judge_leaders(found)
-    if problems:
-        yield Health.DEGRADED, problems
+def _judge_endpoints(found: ClusterHealth) -> Iterator[tuple[Kind, str]]:
+    failures = [describe_failure(name, e) for name, e in found.problems.items() if name not in found.without_leader]
+    if failures:
+        yield Kind.ENDPOINT_DOWN if found.running else Kind.NO_ENDPOINT, "; ".join(failures)
+    if found.are_agents:
+        if _may_lack_majority(found):
+            yield Kind.NOT_CURRENT, "no agent is connected to etcd at the moment"
+        for agent in found.answering:
+            if agent.alarms:
+                yield Kind.MEMBER_OUT_OF_STEP, f"{agent.endpoint}: {'; '.join(agent.alarms)}"
+    elif found.has_no_majority:
+        yield Kind.NO_MAJORITY, ""
+    else:
+        if len({member.leader for member in found.reporting if member.leader}) > 1:
+            yield Kind.MEMBER_OUT_OF_STEP, "the members of etcd disagree about the leader"
+        yield from ((Kind.ENDPOINT_DOWN, f"{endpoint} has no leader") for endpoint in found.without_leader)
     newest = max((member.revision for member in found.reporting), default=0)
     for member in found.reporting:
-        lag = newest - member.revision
-        if lag > MAX_REVISION_LAG:
-            yield Health.DEGRADED, f"{member.endpoint} is {lag} revisions behind"
-
-
-def _judge_leaders(found: ClusterHealth) -> Iterator[tuple[Health, str]]:
-    if found.has_no_majority:
-        yield Health.UNAVAILABLE, "etcd has no leader: it has lost its quorum, or an election is in progress"
-        return
-    if len({member.leader for member in found.reporting if member.leader}) > 1:
-        yield Health.DEGRADED, "the members of etcd disagree about the leader"
-    for endpoint in found.without_leader:
-        yield Health.DEGRADED, f"{endpoint} has no leader"
-
-
-def _judge_agents(found: ClusterHealth) -> Iterator[tuple[Health, str]]:
-    if not any(agent.leader for agent in found.answering):
-        yield Health.DEGRADED, "no agent is connected to etcd at the moment"
-    for agent in found.answering:
-        if agent.alarms:
-            yield Health.DEGRADED, f"{agent.endpoint}: {'; '.join(agent.alarms)}"
-
-
-def _format_problems(problems: Mapping[str, EtcdMetaError]) -> str:
-    return "; ".join(describe_failure(endpoint, error) for endpoint, error in problems.items())
+        if member.revision and (lag := newest - member.revision) > MAX_REVISION_LAG:
+            yield Kind.MEMBER_OUT_OF_STEP, f"{member.endpoint} is {lag} revisions behind"
 
 
 def _advise_on_endpoints(found: ClusterHealth) -> list[Advice]:
@@ -92,6 +76,8 @@ def _advise_on_endpoints(found: ClusterHealth) -> list[Advice]:
     errors = found.problems.values()
     remedies = [error.remedy for error in errors if _has_own_cause(error) or silence_of(error) is Silence.FIRST_START]
     steps += [f"{remedy[0].upper()}{remedy[1:]}." for remedy in remedies if remedy]
+    if any(silence_of(error) is Silence.TIMED_OUT for error in errors):
+        steps.append("If it runs, but is slow, for example to sign in, raise --timeout.")
     advice = [Advice(remark=step) for step in steps]
     if _may_lack_majority(found):
         return [*advice, *_REGAIN_MAJORITY]
@@ -120,36 +106,22 @@ def _may_lack_majority(found: ClusterHealth) -> bool:
 # --- The local cache
 
 
-def find_cache_troubles(found: ClusterHealth) -> Iterator[Trouble]:
-    """While the cache has a problem, its nodes and shards may be outdated. So the steps for them are left out."""
-    cache, problem = found.cache, found.cache.problem
-    if isinstance(problem, (ClusterRestored, ClusterDestroyed)):  # These are the first troubles of the list.
-        return
-
-    def explain() -> Iterator[Advice]:
-        if not _advise_on_endpoints(found):
-            yield Advice(remark=f"The data is not current: {problem}.")
-
-    if problem is not None and not isinstance(problem, (Unavailable, NotInitialised)):
-        yield Trouble(TroubleKind.CACHE, Health.UNAVAILABLE, problem.message, explain, blocks=True)
-        return
-    if found.quarantined:
-        words = f"{pluralize(found.quarantined, 'record')} cannot be decoded; `etcdmeta shard status` lists them"
-        yield Trouble(TroubleKind.CACHE, Health.DEGRADED, words)
-    if cache.state is not FollowerState.LIVE:
-        yield _judge_age(found)
-    if problem is not None:
-        yield Trouble(TroubleKind.CACHE, Health.OK, steps=explain, blocks=True)
+def find_cache_trouble(problem: str, error: EtcdMetaError | None) -> Trouble:
+    """For a cache that does not follow etcd. ``problem`` says why, and ``error`` is the cause if there is one."""
+    if isinstance(error, ClusterRestored):
+        return Trouble.of(Kind.METADATA_LOST, error.message, steps=AFTER_RESTORE)
+    if isinstance(error, ClusterDestroyed):
+        recover = Advice("etcdmeta help recovery", "keep the agents running")
+        return Trouble.of(Kind.METADATA_LOST, error.message, steps=[recover])
+    if error is None or isinstance(error, (Unavailable, NotInitialised)):
+        kind = Kind.NO_MAJORITY if error and error.rule == MAJORITY_RULE else Kind.NOT_CURRENT
+        return Trouble.of(kind, problem, steps=[CHECK_ETCD])
+    return Trouble.of(Kind.CACHE_FAILS, problem, steps=[Advice(remark=f"The data is not current: {error}.")])
 
 
-def _judge_age(found: ClusterHealth) -> Trouble:
-    """For a cache that does not follow etcd."""
-    cache = found.cache
-    is_explained = found.has_no_majority or not found.running  # The endpoints' errors would only be repeated.
-    cause = f": {cache.problem.message}" if cache.problem and not is_explained else ""
-    if math.isinf(cache.age):
-        return Trouble(TroubleKind.CACHE, Health.UNKNOWN, f"no data received from etcd yet{cause}")
-    if cache.age > MAX_CACHE_AGE_SECONDS:
-        words = f"the local cache is too old: {format_age(cache.age)} behind{cause}"
-        return Trouble(TroubleKind.CACHE, Health.UNKNOWN, words)
-    return Trouble(TroubleKind.CACHE, Health.DEGRADED, f"the local cache is {cache.state}{cause}")
+def join_troubles(of_etcd: Sequence[Trouble], of_cluster: Iterable[Trouble]) -> list[Trouble]:
+    """If the endpoints explain why the cache is not current, that is said only once."""
+    explained = {trouble.kind for trouble in of_etcd} & {Kind.NO_ENDPOINT, Kind.NO_MAJORITY, Kind.NOT_CURRENT}
+    if explained - {Kind.NOT_CURRENT}:
+        explained |= {Kind.NO_MAJORITY, Kind.NOT_CURRENT}
+    return [*of_etcd, *(trouble for trouble in of_cluster if trouble.kind not in explained)]

@@ -1,12 +1,15 @@
-"""What is worth knowing about etcd's members, but no reason for a worse verdict: their releases and their sizes."""
+"""The troubles of etcd's members that answer: their releases and their sizes."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from etcdmeta.errors import EtcdMetaError
+from etcdmeta.report.advice import Advice
+from etcdmeta.report.cluster_health import ClusterHealth
+from etcdmeta.report.trouble_kinds import TroubleKind as Kind
+from etcdmeta.report.verdicts import Trouble
 
 if TYPE_CHECKING:
     from etcdmeta.store import MemberStatus
@@ -16,29 +19,24 @@ DEFAULT_QUOTA_BYTES = 2 << 30
 QUOTA_WARNING_FRACTION = 0.8
 
 
-def find_member_warnings(
-    members: Mapping[str, MemberStatus | EtcdMetaError],
-    *,
-    are_agents: bool = False,
-    quota: int = DEFAULT_QUOTA_BYTES,
-    any_version: bool = False,
-) -> list[str]:
-    """Return warnings about old or different etcd releases, a downgrade, and databases near their quota.
-
-    ``quota``: in bytes, for members that do not report theirs.
-    """
-    answering = [member for member in members.values() if not isinstance(member, EtcdMetaError)]
-    versions = sorted({member.version for member in answering if member.version})
-    warnings = []
-    for version in versions:
-        if not are_agents and not any_version and (defects := find_known_defects(version)):
-            endpoints = ", ".join(member.endpoint for member in answering if member.version == version)
-            warnings.append(f"etcd {version} at {endpoints}: {'; '.join(defects)}; {_UPGRADE_ADVICE}")
+def find_member_troubles(found: ClusterHealth, quota: int, *, any_version: bool) -> Iterator[Trouble]:
+    """``quota``: in bytes, for members that do not report theirs. ``any_version``: every release of etcd will do."""
+    versions = sorted({member.version for member in found.reporting})
+    for version in () if found.are_agents or any_version else versions:
+        if defects := find_known_defects(version):
+            endpoints = ", ".join(member.endpoint for member in found.reporting if member.version == version)
+            steps = [Advice(remark="Upgrade etcd, or accept its release with --any-version.")]
+            yield Trouble.of(Kind.ETCD_DEFECTS, version, endpoints, "; ".join([*defects, _UPGRADE_ADVICE]), steps=steps)
+    if len(found.reporting) < len(found.answering) and not any_version:
+        yield Trouble.of(Kind.UNCHECKED, "etcd's version, leader and size, which it shows only to its user root")
     if len(versions) > 1:
-        warnings.append(f"{'agents' if are_agents else 'members'} of different versions: {', '.join(versions)}")
-    if target := next((member.downgrade_to for member in answering if member.downgrade_to), None):
-        warnings.append(f"a downgrade of etcd to {target} is in progress; finish it, or run `etcdctl downgrade cancel`")
-    return warnings + [warning for member in answering if (warning := _find_size_warning(member, quota))]
+        programs = "agents" if found.are_agents else "members"
+        yield Trouble.of(Kind.UPGRADE, f"{programs} of different versions: {', '.join(versions)}")
+    if target := next((member.downgrade_to for member in found.answering if member.downgrade_to), None):
+        words = f"a downgrade of etcd to {target} is in progress; finish it, or run `etcdctl downgrade cancel`"
+        yield Trouble.of(Kind.UPGRADE, words)
+    for words in filter(None, (_find_size_warning(member, quota) for member in found.answering)):
+        yield Trouble.of(Kind.ETCD_SPACE, words)
 
 
 def _find_size_warning(member: MemberStatus, assumed_quota: int) -> str | None:

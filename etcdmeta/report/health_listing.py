@@ -13,7 +13,7 @@ from etcdmeta.report.items import Id, Item
 from etcdmeta.report.listing import Column, Listing, problem_column
 from etcdmeta.report.storage_problems import make_storage_problem_items
 from etcdmeta.report.text import format_size
-from etcdmeta.report.verdicts import Trouble, judge, list_reasons, list_warnings
+from etcdmeta.report.verdicts import Trouble, judge, list_reasons, list_warnings, troubles_json
 
 if TYPE_CHECKING:
     from etcdmeta.store import MemberStatus
@@ -64,6 +64,7 @@ def make_health_listing(found: ClusterHealth, troubles: Sequence[Trouble]) -> Li
         summary={
             "verdict": str(judge(troubles)),
             "reasons": list_reasons(troubles),
+            "troubles": troubles_json(troubles),
             "members": len(found.members),
             "answering": found.running,
             "cache": {

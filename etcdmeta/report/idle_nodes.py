@@ -9,12 +9,15 @@ from typing import NamedTuple
 from etcdmeta.commands.group import choose_new_owners
 from etcdmeta.model.names import format_policy, name_nodes, pluralize
 from etcdmeta.model.node_preferences import NodePreferences, Unmatched, count_owners_by_pool
+from etcdmeta.model.shard_growth import find_largest_shard
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import Advice, find_target_nodes
 from etcdmeta.report.text import format_time_to_second
 
 _MAX_POLICIES_NAMED = 3
+LEAST_SHARD_SIZE = 1 << 30
+"""A group whose shards are all smaller has too few writes to bother an operator who has not asked."""
 
 
 class IdleNodes(NamedTuple):
@@ -25,7 +28,7 @@ class IdleNodes(NamedTuple):
     until: int
 
 
-def find_idle_nodes(snapshot: Snapshot, now: int) -> list[IdleNodes]:
+def find_idle_nodes(snapshot: Snapshot, now: int, least_size: int = LEAST_SHARD_SIZE) -> list[IdleNodes]:
     """One item for each policy whose writes `etcdmeta group truncate` would spread. It reads only the current groups.
 
     There are none while a plan is active, because that may move the current shards.
@@ -50,7 +53,8 @@ def find_idle_nodes(snapshot: Snapshot, now: int) -> list[IdleNodes]:
         unmatched = preferences.find_unmatched(policy.record)
         current = snapshot.decoder.count_owners([stored]).keys() - unmatched
         idle = targets - unmatched - current
-        if not idle:
+        largest = find_largest_shard(snapshot, group_id) if idle else None
+        if not idle or (largest.size if largest else 0) < least_size:
             return None
         if len(place(policy.replicas, policy.shards_per_group, unmatched, with_load=False)) <= len(current):
             return None  # Only the loads could add a node: a light one, which by design gets a shard in some groups.
@@ -94,9 +98,9 @@ def advise_on_idle_nodes(found: Sequence[IdleNodes]) -> list[Advice]:
     ]
 
 
-def warn_of_idle_nodes(snapshot: Snapshot, now: int) -> list[str]:
+def warn_of_idle_nodes(snapshot: Snapshot, now: int, least_size: int = LEAST_SHARD_SIZE) -> list[str]:
     """The steps as sentences, for the screens that have only warnings."""
-    steps = advise_on_idle_nodes(find_idle_nodes(snapshot, now))
+    steps = advise_on_idle_nodes(find_idle_nodes(snapshot, now, least_size))
     return [f"{step.remark}; to spread the writes now, run `{step.command}`" for step in steps]
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from etcdmeta.errors import EtcdMetaError, PermissionDenied, RecordUnreadable
 from etcdmeta.model.durations import SECOND, Duration
-from etcdmeta.model.health import Health, format_seconds
+from etcdmeta.model.health import format_seconds
 from etcdmeta.model.job_nodes import JobHolder, list_holders, list_liveness
 from etcdmeta.model.jobs import SUSPICIOUS_UNENDED_RUNS, JobRecord, JobRuns, count_unended_run
 from etcdmeta.model.names import name_nodes
@@ -20,7 +20,8 @@ from etcdmeta.report.advice import Advice
 from etcdmeta.report.items import GoDuration, Id, Item, OptionalId, OptionalText, OptionalTime
 from etcdmeta.report.listing import RED, Column, Listing, problem_column
 from etcdmeta.report.text import format_time_to_second
-from etcdmeta.report.verdicts import Trouble, TroubleKind
+from etcdmeta.report.trouble_kinds import TroubleKind
+from etcdmeta.report.verdicts import Trouble
 from etcdmeta.services.job_runs import StoredJobs, read_stored_jobs
 
 if TYPE_CHECKING:
@@ -182,8 +183,8 @@ class ClusterJobs:
 def describe_unread(error: EtcdMetaError) -> str:
     if isinstance(error, PermissionDenied):
         remedy = "`etcdmeta cluster init --print-roles` prints what a reader needs"
-        return f"the runs of jobs were not checked: this user may not read them; {remedy}"
-    return f"the runs of jobs were not checked: {error.message}"
+        return TroubleKind.UNCHECKED.wording.format(f"the runs of jobs, which this user may not read; {remedy}")
+    return TroubleKind.UNCHECKED.wording.format(f"the runs of jobs: {error.message}")
 
 
 def read_jobs(store: MetaStore, snapshot: Snapshot, deadline: float) -> ClusterJobs:
@@ -227,15 +228,18 @@ def _collect_facts(snapshot: Snapshot, name: str, holders: Sequence[JobHolder], 
 
 
 def find_job_troubles(found: ClusterJobs) -> Iterator[Trouble]:
-    """Only warnings: no point is at risk, and scripts rely on the exit code of such a cluster."""
+    """Whoever has paused a job knows of its failures. A run that hangs still needs a restart."""
     troubled = [job for job in found.jobs if any(job.describe_problems()) and not job.may_be_obsolete]
-    for job in troubled[:_MAX_JOBS_IN_HEALTH]:
-        for problem in job.describe_problems():
-            yield Trouble(TroubleKind.JOB, Health.OK, f"the job {job.name} {problem}", job.advise)
-    if more := troubled[_MAX_JOBS_IN_HEALTH:]:
-        yield Trouble(TroubleKind.JOB, Health.OK, f"further jobs need attention: {len(more)}; see `etcdmeta job list`")
+    fails = {job.name: job.state is not JobState.PAUSED or bool(job.overdue) for job in troubled}
+    troubled.sort(key=lambda job: not fails[job.name])
+    for number, job in enumerate(troubled[: _MAX_JOBS_IN_HEALTH + 1]):
+        kind = TroubleKind.JOB_FAILS if fails[job.name] else TroubleKind.JOB_PAUSED
+        if number == _MAX_JOBS_IN_HEALTH:
+            yield Trouble(kind, f"further jobs need attention: {len(troubled) - number}; see `etcdmeta job list`")
+        else:
+            yield from (Trouble.of(kind, job.name, problem, steps=job.advise) for problem in job.describe_problems())
     if found.jobs and found.unread is not None:
-        yield Trouble(TroubleKind.JOB, Health.OK, describe_unread(found.unread))
+        yield Trouble(TroubleKind.UNCHECKED, describe_unread(found.unread))
 
 
 def make_job_item(job: JobFacts) -> ClusterJobItem:

@@ -14,6 +14,7 @@ from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.items import Id, Item, OptionalTime
 from etcdmeta.report.text import format_time_to_second
+from etcdmeta.report.trouble_kinds import TroubleKind
 
 _MAX_GROUPS_OF_KIND = 3
 
@@ -24,7 +25,7 @@ class NodeProblemItem(Item):
     - ``kind``: writes-fail, reads-fail, unreachable, check-hangs, work-fails, versions-ahead, no-services,
       no-rollover, or no-tiering.
     - ``text``: the problem with its cause. ``nextStep``: what to do.
-    - ``failsClients``: whether it makes the verdict degraded.
+    - ``failsClients``: whether the requests of the node's clients keep failing, which is critical.
     - ``nodeIds``, ``databases``: some of the other nodes, and of the databases, that it concerns.
     - ``until``: for versions-ahead, when it ends.
     - ``faultyNodeIds``: for unreachable, the end that is known to be at fault. Empty if it may be either.
@@ -75,10 +76,9 @@ class ReportedProblem:
         """One phrase with the cause."""
         problem, reporters = self.problem, name_nodes(self.reporters)
         match problem.kind:
-            case NodeProblemKind.WRITES_FAIL:
-                return f"writes keep failing on {reporters}{self._name_databases()}: {problem.detail}"
-            case NodeProblemKind.READS_FAIL:
-                return f"reads keep failing on {reporters}{self._name_databases()}: {problem.detail}"
+            case NodeProblemKind.WRITES_FAIL | NodeProblemKind.READS_FAIL:
+                where = f"{reporters}{self._name_databases()}: {problem.detail}"
+                return TroubleKind.REQUESTS_FAIL.wording.format(problem.kind.removesuffix("-fail"), where)
             case NodeProblemKind.UNREACHABLE:
                 may_have_more = problem.is_widespread and len(problem.node_ids) >= MAX_NAMED_IDS
                 extent = "over a third of the nodes, such as " if may_have_more else ""
@@ -156,11 +156,6 @@ def find_unreachable_nodes(snapshot: Snapshot) -> list[int]:
     return [
         node_id for node_id in sorted(snapshot.tables.unreached_by) if snapshot.capabilities(node_id).is_unreachable
     ]
-
-
-def name_unreachable_nodes(node_ids: Collection[int]) -> list[str]:
-    """``unreachable: n2``, or nothing."""
-    return [f"unreachable: {name_nodes(node_ids)}"] if node_ids else []
 
 
 def find_reported_problems(snapshot: Snapshot) -> list[ReportedProblem]:

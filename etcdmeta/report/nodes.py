@@ -19,7 +19,7 @@ from etcdmeta.model.load import is_busy
 from etcdmeta.model.shares import weight_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
-from etcdmeta.report.busy_nodes import list_busy_nodes, warn_of_busy_nodes
+from etcdmeta.report.busy_nodes import find_busy_troubles, list_busy_nodes
 from etcdmeta.report.disks import ABOVE_HIGH, ABOVE_LOW, HIGH, LOW, format_disk_cell, name_level, percent_used
 from etcdmeta.report.items import Id, Item, Time
 from etcdmeta.report.listing import MAGENTA, RED, Column, Listing
@@ -136,7 +136,7 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
             "impairments": lambda item: ",".join(item.impairments),
             "unreachedBy": lambda item: ",".join(map(str, item.unreached_by)),
         },
-        warnings=warn_of_busy_nodes(busy) if is_current else (),
+        warnings=[trouble.words for trouble in find_busy_troubles(busy)] if is_current else (),
     )
 
 

@@ -21,6 +21,7 @@ from etcdmeta.report.node_problems import make_all_problem_items
 from etcdmeta.report.shard_overview import overview_json
 from etcdmeta.report.shard_status import StatusView
 from etcdmeta.report.text import format_owner_words
+from etcdmeta.report.verdicts import troubles_json
 
 Rounded = Annotated[float, PlainSerializer(lambda number: round(number, 3), return_type=float)]
 
@@ -108,7 +109,7 @@ class ShardStatusChangeItem(Item, kind="ShardStatusChangeList"):
     """One shard after a change, from ``shard status --watch``.
 
     - ``action``: present (one of the shards at the start), appeared, changed, or disappeared.
-    - ``verdict``: the worst health of all watched shards.
+    - ``verdict``: that of `shard status`.
     - ``shard``: the shard after the change; if it disappeared, its last known state.
     """
 
@@ -142,13 +143,14 @@ def make_status_listing(view: StatusView, statuses: Sequence[ShardStatus] | None
     alarms = {"etcdAlarms": list(view.alarms)} if view.alarms else {}
     problems = [item.to_dict() for item in make_all_problem_items(view.snapshot)]
     of_nodes = {"nodeProblems": problems} if problems else {}
+    troubles = {"troubles": troubles_json(view.findings)}
     of_all = size_json(view.statuses.total_size()) | overview_json(view) if statuses is None else {}
     return Listing(
         ShardStatusItem,
         LazyItems(partial(make_status_item, view.snapshot), shown),
         name=lambda item: str(item.shard_id),
         csv_cells={"owners": lambda item: ",".join(map(format_owner_words, owners()[item.shard_id]))},
-        summary=summary_json(view.summary) | of_all | hold | alarms | of_nodes,
+        summary=summary_json(view.summary) | troubles | of_all | hold | alarms | of_nodes,
         warnings=view.warnings,
         make_dicts=partial(_make_status_dicts, view) if statuses is None else None,
     )

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.errors import InvalidInput, LimitReached, PlanConflict, PolicyNotFound, Unavailable
-from etcdmeta.model.entities import MAX_NAMED_IDS, NodeProblem, NodeProblemKind, ShardGroup
+from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.health import (
     CATCHING_UP,
     DAMAGED,
@@ -28,24 +28,26 @@ from etcdmeta.model.health import (
     summarise_health,
 )
 from etcdmeta.model.moves import find_active_moves
-from etcdmeta.model.node_problems import list_problems
+from etcdmeta.model.outages import describe_age
 from etcdmeta.model.plans import PlanState, name_kind
 from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_statuses
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.placement import UnderusedNode, find_underused_nodes
-from etcdmeta.report.advice import Advice
+from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, WATCH_COPIES, Advice
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS
-from etcdmeta.report.etcd_alarms import read_alarms
-from etcdmeta.report.hold_notices import find_file_warnings
+from etcdmeta.report.etcd_alarms import find_alarm_troubles, read_alarms
+from etcdmeta.report.etcd_troubles import find_cache_trouble
 from etcdmeta.report.listing import SnapshotInfo
 from etcdmeta.report.parse import check_time_range, parse_policy
 from etcdmeta.report.plan_troubles import PlanTrouble, find_plan_troubles
-from etcdmeta.report.troubles import Facts, ShownShards, find_troubles
-from etcdmeta.report.verdicts import Screen, Trouble, TroubleKind, judge, list_steps
+from etcdmeta.report.status_advice import advise_on_status
+from etcdmeta.report.trouble_kinds import TroubleKind
+from etcdmeta.report.troubles import Facts, find_troubles
+from etcdmeta.report.verdicts import Trouble, judge, list_steps
 
 if TYPE_CHECKING:
-    from etcdmeta.store import MetaStore
+    from etcdmeta.store import Freshness, MetaStore
 
 ALARM_CHECK_SECONDS = 5.0
 
@@ -59,11 +61,12 @@ class StatusView(NamedTuple):
     - ``problem``: why the local cache does not follow etcd; "" while it does.
     - ``filtered``: the user asked for some shards only.
     - ``past``: the snapshot is an old one (``--at-generation``), so no commands are suggested.
-    - ``warnings``: records that could not be decoded, and files that are kept after a restore.
+    - ``warnings``: the records that could not be decoded.
+    - ``findings``: the troubles on which the verdict rests.
     - ``troubles``: those of running plans; none with a filter.
     - ``is_from_agents``: agents were asked, because etcd did not answer.
-    - ``alarms``: those of etcd, if the caller has asked for them; see `with_alarms`.
-    - ``database_ids``: the databases to which the filter limits the view; None if it names none.
+    - ``alarms``: those of etcd, if the caller has asked for them; see `AlarmCheck`.
+    - ``is_outdated``: the data is older than the caller accepts.
     """
 
     snapshot: Snapshot
@@ -80,34 +83,13 @@ class StatusView(NamedTuple):
     is_watched: bool = False
     is_from_agents: bool = False
     alarms: Sequence[str] = ()
-    database_ids: frozenset[int] | None = None
+    findings: Sequence[Trouble] = ()
+    is_outdated: bool = False
 
-    def with_alarms(self, alarms: Sequence[str]) -> StatusView:
-        """While etcd has an alarm, some writes fail although all shards are ok. With a filter, only shards count."""
-        return _with_verdict(self._replace(alarms=alarms))
-
-    def describe_causes(self) -> list[str]:
-        """Return what is wrong, although all shards may be ok."""
-        return [trouble.words for trouble in find_status_troubles(self) if trouble.words]
-
-    @property
-    def is_ok_without_nodes(self) -> bool:
-        """Whether all nodes are down, and the verdict is ok only because no shard that needs one is selected."""
-        if self.summary.verdict is not Health.OK or not self.summary.down:
-            return False
-        return any(trouble.kind is TroubleKind.NODE_DOWN for trouble in find_status_troubles(self))
-
-    def find_failing_requests(self) -> set[NodeProblemKind]:
-        """Return whether nodes report that writes, reads or both keep failing in the databases of this view."""
-        problems = (problem for node in self.snapshot.nodes() for problem in list_problems(self.snapshot, node.id))
-        kinds = {problem.kind for problem in problems if self._may_concern(problem)}
-        return {kind for kind in (NodeProblemKind.WRITES_FAIL, NodeProblemKind.READS_FAIL) if kind in kinds}
-
-    def _may_concern(self, problem: NodeProblem) -> bool:
-        may_omit_databases = len(problem.database_ids) >= MAX_NAMED_IDS
-        if self.database_ids is None or may_omit_databases:
-            return True
-        return not self.database_ids.isdisjoint(problem.database_ids)
+    def with_troubles(self, troubles: Iterable[Trouble]) -> StatusView:
+        """Return the view with these troubles in place of its own, and with their verdict."""
+        findings = list(troubles)
+        return self._replace(findings=findings, summary=self.summary._replace(verdict=judge(findings)))
 
     def select(self, shard_ids: Iterable[int]) -> list[ShardStatus]:
         """Return the statuses of these shards in this order, each once."""
@@ -116,51 +98,46 @@ class StatusView(NamedTuple):
 
     def advise(self, max_nodes: int = 3) -> list[Advice]:
         """Return what to do next. ``max_nodes``: for how many nodes a step is repeated."""
-        return [] if self.past else list_steps(find_status_troubles(self, max_nodes))
+        if self.past:
+            return []
+        if any(trouble.kind.blocks for trouble in self.findings):
+            return list_steps(self.findings)
+        if self.problem:
+            return [CHECK_ETCD]
+        facts = Facts(self.snapshot, self.statuses, self.now, self.troubles, self.filtered)
+        steps = advise_on_status(facts, self.findings, max_nodes)
+        return [step for step in steps if not (self.is_watched and step == WATCH_COPIES)]
 
     def find_underused_nodes(self) -> Sequence[UnderusedNode]:
         """Return the nodes that have far less than their share; none with a filter, or if the data is not current."""
-        if self.filtered or self.past or self.summary.verdict is Health.UNKNOWN:
-            return ()
-        return find_underused_nodes(self.snapshot, self.now)
+        return () if self.filtered or self.past or self.is_outdated else find_underused_nodes(self.snapshot, self.now)
 
 
-def find_status_troubles(view: StatusView, max_nodes: int = 3) -> list[Trouble]:
-    """The troubles that `shard status` shows."""
-    shards = ShownShards(
-        view.statuses,
-        worst=min(view.summary.by_health, key=lambda health: health.severity, default=Health.OK),
-        plan_troubles=view.troubles,
-        filtered=view.filtered,
-        is_current=not view.problem,
-        is_too_old=view.summary.verdict is Health.UNKNOWN,
-        is_watched=view.is_watched,
-        max_nodes=max_nodes,
-    )
-    return find_troubles(Facts(view.snapshot, view.now, view.alarms, shards=shards), Screen.SHARD_STATUS)
-
-
-def _with_verdict(view: StatusView) -> StatusView:
-    """Replace the verdict on the shards alone by that on all troubles."""
-    return view._replace(summary=view.summary._replace(verdict=judge(find_status_troubles(view))))
+def describe_cache_problem(cache: Freshness) -> str:
+    """Return why the cache does not follow etcd; "" while it does."""
+    if cache.problem is not None:
+        return cache.problem.message
+    return "" if cache.state is FollowerState.LIVE else f"cache {cache.state}"
 
 
 def evaluate_current_shards(
-    store: MetaStore, snapshot: Snapshot, shard_filter: ShardFilter, *, max_age: float | None = None, outage: str = ""
+    store: MetaStore,
+    snapshot: Snapshot,
+    shard_filter: ShardFilter,
+    *,
+    max_age: float | None = None,
+    outage: Trouble | None = None,
 ) -> StatusView:
     """Like `evaluate_shards`, for the current snapshot of a store.
 
-    ``outage``: what the caller knows about etcd. It is shown if the store's agent is cut off, which does not say why.
+    ``outage``: what the caller knows about etcd. It counts if the store's agent is cut off, which does not say why.
     """
-    freshness = store.freshness()
-    problem = ""
-    if freshness.problem is not None:
-        problem = outage or freshness.problem.message
-    elif freshness.state is not FollowerState.LIVE:
-        problem = outage or f"cache {freshness.state}"
-    info = SnapshotInfo.of(snapshot, freshness.age)
-    now = store.internal.clock.now()
-    return evaluate_shards(snapshot, info, shard_filter, now=now, max_age=max_age, problem=problem)
+    cache, now = store.freshness(), store.internal.clock.now()
+    problem, info = describe_cache_problem(cache), SnapshotInfo.of(snapshot, cache.age)
+    cause = find_cache_trouble(problem, cache.problem) if problem else None
+    if cause and outage and cause.kind is TroubleKind.NOT_CURRENT:
+        cause, problem = outage, outage.words
+    return evaluate_shards(snapshot, info, shard_filter, now=now, max_age=max_age, problem=problem, cause=cause)
 
 
 class AlarmCheck:
@@ -171,7 +148,7 @@ class AlarmCheck:
         self._next_time = -math.inf
 
     def complete(self, view: StatusView, store: MetaStore, timeout: float) -> StatusView:
-        """Return the view with the alarms, or with a warning if they are unknown."""
+        """Return the view with the alarms, or with a trouble that they are unknown."""
         if view.problem:  # The screen says already that it is not current.
             return view
         if time.monotonic() >= self._next_time:
@@ -179,8 +156,9 @@ class AlarmCheck:
                 self._alarms = read_alarms(store, timeout)
             self._next_time = time.monotonic() + ALARM_CHECK_SECONDS
         if self._alarms is None:
-            return view._replace(warnings=[*view.warnings, "etcd did not say in time whether it is full"])
-        return view.with_alarms(self._alarms)
+            unchecked = Trouble.of(TroubleKind.UNCHECKED, "etcd did not say in time whether it is full")
+            return view.with_troubles([*view.findings, unchecked])
+        return view._replace(alarms=self._alarms).with_troubles([*view.findings, *find_alarm_troubles(self._alarms)])
 
 
 def evaluate_shards(
@@ -191,12 +169,13 @@ def evaluate_shards(
     now: int,
     max_age: float | None = None,
     problem: str = "",
+    cause: Trouble | None = None,
     past: bool = False,
 ) -> StatusView:
     """Evaluate the health of the shards that the filter selects.
 
     If the snapshot is older than ``max_age`` seconds, or from a restored etcd, the health of every shard is unknown.
-    With a ``problem`` the verdict is at best unknown at once, unless ``max_age`` accepts older data than the default.
+    A ``problem`` counts at once, unless ``max_age`` accepts older data than the default. ``cause`` is its trouble.
 
     Raises what `ShardSelector` raises.
     """
@@ -209,25 +188,30 @@ def evaluate_shards(
         statuses, builder.availability, stale=stale or is_cut_off, down_databases=snapshot.down_databases()
     )
     filtered = astuple(shard_filter) != astuple(ShardFilter())
-    view = StatusView(
+    plan_troubles = [] if filtered or stale else find_plan_troubles(snapshot, now)
+    facts = Facts(snapshot, statuses, now, plan_troubles, filtered, selector.find_database_ids())
+    findings = [] if stale else list(find_troubles(facts))  # Such data says nothing about the nodes and shards of now.
+    if snapshot.has_unaccepted_restore:
+        findings.append(Trouble.of(TroubleKind.METADATA_LOST, problem or "etcd was restored", steps=AFTER_RESTORE))
+    elif stale or is_cut_off:
+        findings.append(cause or find_cache_trouble(problem or f"the data is {describe_age(info.age)}", None))
+    return StatusView(
         snapshot=snapshot,
         snapshot_info=info,
         summary=summary,
-        troubles=[] if filtered or stale else find_plan_troubles(snapshot, now),
+        troubles=plan_troubles,
         statuses=statuses,
         availability=builder.availability,
         now=now,
         problem=problem,
         filtered=filtered,
         past=past,
-        database_ids=selector.find_database_ids(),
+        is_outdated=stale or is_cut_off,
         warnings=[
             f"{key.decode('ascii', 'backslashreplace')} cannot be decoded and is left out: {reason}"
             for key, reason in snapshot.unreadable.items()
-        ]
-        + list(find_file_warnings(snapshot)),
-    )
-    return _with_verdict(view)
+        ],
+    ).with_troubles(findings)
 
 
 # --- Filters

@@ -1,42 +1,41 @@
-"""Counts what may need an operator, for the alerts and for `etcdmeta health`, so that they agree.
+"""Finds the troubles of shards.
 
-One cause gives one trouble. So the shards' troubles leave out what follows from a node that is down or impaired,
-or from its maintenance period.
+One cause gives one trouble. So a shard that only waits for a node that is down or impaired has none of its own.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from enum import StrEnum
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
-from etcdmeta.model.health import NodeAvailability, OwnerDetails, ShardStatus, ShardStatusBuilder, count_kinds
+from etcdmeta.model.health import Health, NodeAvailability, OwnerDetails, ShardStatus, count_kinds
 from etcdmeta.model.names import name_nodes, pluralize
+from etcdmeta.model.plans import PlanState
 from etcdmeta.model.retargeting import find_nodes_in_maintenance
-from etcdmeta.model.shard_statuses import evaluate_statuses
+from etcdmeta.model.shard_statuses import ShardStatuses
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.advice import SEE_SHARDS
 from etcdmeta.report.silent_nodes import find_silent_nodes
+from etcdmeta.report.trouble_kinds import TroubleKind as Kind
+from etcdmeta.report.verdicts import Trouble
 
-
-class ShardTrouble(StrEnum):
-    """A shard can have several. One that is unavailable has none."""
-
-    TOO_FEW_COPIES = "too-few-copies"  # fewer owners serve it than the policy wants, and nothing else explains that
-    TOO_FEW_NODES = "too-few-nodes"  # the cluster cannot have that many owners
-    FAILED_COPY = "failed-copy"
-    STALLED_COPY = "stalled-copy"  # also one that waits for disk space
-    CATCHING_UP = "catching-up"  # on a node that is not down, and has no impairment
-    DAMAGED_COPY = "damaged-copy"  # on a node that is not down, while the shard is served from an intact one
-
-
-_WORDS = {
-    ShardTrouble.FAILED_COPY: "with a failed copy",
-    ShardTrouble.STALLED_COPY: "with a copy that makes no progress",
-    ShardTrouble.TOO_FEW_NODES: "with more replicas than there are nodes",
-    ShardTrouble.TOO_FEW_COPIES: "with too few copies",
-    ShardTrouble.DAMAGED_COPY: "with a damaged copy",
-    ShardTrouble.CATCHING_UP: "catching up",
+_OF_COPIES = (
+    Kind.TOO_FEW_COPIES,  # fewer owners serve the shard than the policy wants, and nothing else explains that
+    Kind.TOO_FEW_NODES,  # the cluster cannot have that many owners
+    Kind.FAILED_COPY,
+    Kind.STALLED_COPY,  # also one that waits for disk space
+    Kind.CATCHING_UP,  # on a node that is not down, and has no impairment
+    Kind.DAMAGED_COPY,  # on a node that is not down, while the shard is served from an intact one
+)
+"""A shard can have several. One that is unavailable has none."""
+OF_HEALTH = {
+    Health.UNAVAILABLE: Kind.SHARDS_UNAVAILABLE,
+    Health.DEGRADED: Kind.SHARDS_DEGRADED,
+    Health.ORPHAN: Kind.SHARDS_ORPHAN,
+    Health.SURPLUS: Kind.SHARDS_SURPLUS,
 }
+"""For the shards that have none of those."""
 
 
 class ShardCounts(NamedTuple):
@@ -56,14 +55,42 @@ def count_troubled_shards(statuses: Iterable[ShardStatus]) -> ShardCounts:
     return ShardCounts(unavailable, catching_up)
 
 
+def find_shard_troubles(snapshot: Snapshot, statuses: ShardStatuses, now: int) -> Iterator[Trouble]:
+    """Also names the nodes behind them, if those nodes look healthy themselves."""
+    counts, samples = _count(snapshot, statuses, now), [status for status, _ in statuses.kinds()]
+    if counts[Kind.SHARDS_SURPLUS]:  # Each shard that a plan moves has one owner too many for a moment.
+        running = (plan for plan in snapshot.plans() if plan.state == PlanState.RUNNING)
+        if moved := {move.shard_id for plan in running for move in snapshot.plan_moves(plan.id)}:
+            surplus = statuses.of_kind(lambda status: status.health is Health.SURPLUS).outlines()
+            counts[Kind.SHARDS_SURPLUS] -= sum(status.shard_id in moved for status in surplus)
+    if counts[Kind.CATCHING_UP] or counts[Kind.STALLED_COPY]:
+        if silent := find_silent_nodes(snapshot, samples):
+            yield Trouble.of(Kind.NO_ANSWER, name_nodes(silent), steps=[SEE_SHARDS])
+        if crowded := {owner.node_id for status in samples for owner in status.owners if owner.missing_bytes}:
+            yield Trouble.of(Kind.NO_ROOM, name_nodes(crowded), steps=[SEE_SHARDS])
+    yield from (Trouble.of(kind, pluralize(number, "shard"), steps=[SEE_SHARDS]) for kind, number in (+counts).items())
+
+
 def count_shard_troubles(snapshot: Snapshot, statuses: Iterable[ShardStatus], now: int) -> dict[str, int]:
-    """The number of shards with each `ShardTrouble`, including zeros."""
-    planned = find_nodes_in_maintenance(snapshot, now)
-    counts = dict.fromkeys(map(str, ShardTrouble), 0)
+    """The number of shards with each trouble of copies, including zeros."""
+    counts = _count(snapshot, statuses, now)
+    return {str(kind): counts[kind] for kind in _OF_COPIES}
+
+
+def _count(snapshot: Snapshot, statuses: Iterable[ShardStatus], now: int) -> Counter[Kind]:
+    planned, counts = find_nodes_in_maintenance(snapshot, now), Counter[Kind]()
     for status, number in count_kinds(statuses):
-        for trouble in set(_find_troubles(status, planned)):
-            counts[trouble] += number
+        if not status.is_deleted:
+            for kind in set(_find_troubles(status, planned)) or _judge_health(status, planned):
+                counts[kind] += number
     return counts
+
+
+def _judge_health(status: ShardStatus, planned: Collection[int]) -> set[Kind]:
+    absent = {owner.node_id for owner in status.owners if not owner.serves or owner.impairment}
+    if status.health is Health.DEGRADED and absent and absent.issubset(planned):
+        return {Kind.SHARDS_IN_MAINTENANCE}
+    return {OF_HEALTH[status.health]} if status.health in OF_HEALTH else set()
 
 
 def count_down_nodes(snapshot: Snapshot, now: int) -> dict[str, int]:
@@ -76,29 +103,13 @@ def count_down_nodes(snapshot: Snapshot, now: int) -> dict[str, int]:
     return counts
 
 
-def describe_shard_troubles(counts: Mapping[str, int]) -> list[str]:
-    """``2 shards with a failed copy``, for each trouble that `count_shard_troubles` has found."""
-    return [f"{pluralize(counts[name], 'shard')} {words}" for name, words in _WORDS.items() if counts.get(name)]
-
-
-def describe_causes(snapshot: Snapshot, counts: Mapping[str, int], now: int) -> Iterator[str]:
-    """Name the nodes behind the counted troubles, if those nodes look healthy themselves."""
-    if not counts.get(ShardTrouble.CATCHING_UP) and not counts.get(ShardTrouble.STALLED_COPY):
-        return
-    samples = [status for status, _ in evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, now)).kinds()]
-    if silent := find_silent_nodes(snapshot, samples):
-        yield f"no answer to writes: {name_nodes(silent)}"
-    if crowded := {owner.node_id for status in samples for owner in status.owners if owner.missing_bytes}:
-        yield f"copies wait for disk space: {name_nodes(crowded)}"
-
-
 def is_catching_up_now(owner: OwnerDetails) -> bool:
     """An owner whose node is down, or cannot store, has missed writes too. But it does nothing about that yet."""
     return owner.catching_up and owner.availability is not NodeAvailability.DOWN and not owner.impairment
 
 
-def _find_troubles(status: ShardStatus, planned: Collection[int]) -> Iterator[ShardTrouble]:
-    if not status.ready:  # The shard is unavailable, which is worse than all of these, and has its own alert.
+def _find_troubles(status: ShardStatus, planned: Collection[int]) -> Iterator[Kind]:
+    if not status.ready:  # The shard is unavailable, which is worse than all of these.
         return
     down = {owner.node_id for owner in status.owners if owner.availability is NodeAvailability.DOWN}
     explained = status.missing_nodes
@@ -108,27 +119,25 @@ def _find_troubles(status: ShardStatus, planned: Collection[int]) -> Iterator[Sh
         if not owner.serves and (troubles or _waits_for_a_node(owner, planned, down)):
             explained += 1
     if status.missing_nodes:
-        yield ShardTrouble.TOO_FEW_NODES
+        yield Kind.TOO_FEW_NODES
     if status.ready + explained < status.wanted:
-        yield ShardTrouble.TOO_FEW_COPIES
+        yield Kind.TOO_FEW_COPIES
 
 
-def _find_owner_troubles(
-    owner: OwnerDetails, planned: Collection[int], down: Collection[int]
-) -> Iterator[ShardTrouble]:
+def _find_owner_troubles(owner: OwnerDetails, planned: Collection[int], down: Collection[int]) -> Iterator[Kind]:
     """``planned``: the nodes in maintenance. ``down``: the shard's owners whose nodes are down."""
     record = owner.record
     if record.damage and owner.is_up:
-        yield ShardTrouble.DAMAGED_COPY  # This one trouble stands for all that follows from the damage.
+        yield Kind.DAMAGED_COPY  # This one trouble stands for all that follows from the damage.
         return
     has_failed = owner.has_failed or record.keeps_failing  # The second also holds during a retry.
     lacks_a_node = owner.node_id in down or record.source in down or owner.impairment is not None
     if has_failed and not (record.failed_copies and lacks_a_node):
-        yield ShardTrouble.FAILED_COPY
+        yield Kind.FAILED_COPY
     elif (owner.stalled or owner.missing_bytes) and not lacks_a_node:
-        yield ShardTrouble.STALLED_COPY
+        yield Kind.STALLED_COPY
     elif is_catching_up_now(owner) and owner.node_id not in planned:
-        yield ShardTrouble.CATCHING_UP
+        yield Kind.CATCHING_UP
 
 
 def _waits_for_a_node(owner: OwnerDetails, planned: Collection[int], down: Collection[int]) -> bool:

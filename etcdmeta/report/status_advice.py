@@ -3,17 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import islice
 
 from etcdmeta.model.health import Health, ShardStatus, count_kinds
 from etcdmeta.model.moves import find_active_moves, find_silent_targets
-from etcdmeta.model.names import format_policy
+from etcdmeta.model.names import format_policy, name_nodes, pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
+from etcdmeta.placement import find_underused_nodes
 from etcdmeta.quoting import quote_arguments
-from etcdmeta.report.advice import CHECK_ETCD, WATCH_COPIES, Advice, find_target_nodes
+from etcdmeta.report.advice import (
+    CHECK_ETCD,
+    SEE_SHARDS,
+    WATCH_COPIES,
+    Advice,
+    find_target_nodes,
+    show_nodes,
+    without_repeats,
+)
 from etcdmeta.report.copy_advice import advise_on_catching_up, advise_on_missing_space, cancel_copy
+from etcdmeta.report.hold_notices import advise_on_hold
+from etcdmeta.report.idle_nodes import advise_on_idle_nodes, find_idle_nodes
 from etcdmeta.report.misplaced import advise_on_misplaced, are_matching_targets_in_shared_zone
 from etcdmeta.report.repair_advice import advise_on_space_for_repair, is_repair_left_to_plans
 from etcdmeta.report.shard_advice import (
@@ -24,9 +36,44 @@ from etcdmeta.report.shard_advice import (
     list_down_owners,
     list_unreachable_owners,
 )
+from etcdmeta.report.trouble_kinds import TroubleKind
+from etcdmeta.report.troubles import Facts
+from etcdmeta.report.verdicts import Trouble, list_steps
 
 _CountedShards = Sequence[tuple[ShardStatus, int]]
 """One shard of each kind, and how many shards are of that kind. See `count_kinds`."""
+
+
+def advise_on_status(facts: Facts, troubles: Sequence[Trouble], max_nodes: int) -> list[Advice]:
+    """The steps for the shards, and then those for the other troubles. A cluster without any may get a hint."""
+    snapshot, statuses, now = facts.snapshot, facts.statuses, facts.now
+    counted = [trouble for trouble in troubles if trouble.counts]
+    advice = advise_on_hold(snapshot)  # A repair waits for the release.
+    if statuses or not counted:
+        advice += advise_on_shards(snapshot, statuses, now, filtered=facts.filtered, max_nodes=max_nodes)
+    owners = (owner for status, _ in statuses.kinds() if status.health is not Health.OK for owner in status.owners)
+    named = {owner.node_id for owner in owners if owner.impairment or not owner.is_up}
+    others = [_shorten_steps(trouble) for trouble in counted if named.isdisjoint(trouble.node_ids)]
+    advice += list_steps(others, screen=SEE_SHARDS.command)
+    if not (counted or facts.filtered):
+        advice += [*advise_on_idle_nodes(find_idle_nodes(snapshot, now)), *_advise_on_underused_nodes(snapshot, now)]
+    return without_repeats(advice)
+
+
+def _shorten_steps(trouble: Trouble) -> Trouble:
+    """Those for a disk need a rebalance to be planned, which takes too long for a screen that is redrawn."""
+    is_disk = trouble.kind in (TroubleKind.STORAGE, TroubleKind.DISK_NEARLY_FULL)
+    return replace(trouble, steps=show_nodes(trouble.node_ids, "says how to relieve the disk")) if is_disk else trouble
+
+
+def _advise_on_underused_nodes(snapshot: Snapshot, now: int) -> Iterator[Advice]:
+    underused = find_underused_nodes(snapshot, now)
+    if len(underused) > 1:
+        names = name_nodes(node.node_id for node in underused)
+        yield Advice("etcdmeta plan rebalance", f"{names} own far less than their shares")
+    elif underused:
+        owns = f"n{underused[0].node_id} owns {pluralize(underused[0].owners, 'shard')}"
+        yield Advice("etcdmeta plan rebalance", f"{owns}; its share is {underused[0].share:,.0f}")
 
 
 def advise_on_shards(

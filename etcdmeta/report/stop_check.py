@@ -16,11 +16,11 @@ from etcdmeta.model.shard_statuses import ShardStatuses, evaluate_node_shards, e
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.quoting import quote_text
-from etcdmeta.report.etcd_alarms import describe_alarm
+from etcdmeta.report.etcd_alarms import find_alarm_troubles
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.stop_reports import Reporters, find_cut_off_reporters, find_reports_against_stop
-from etcdmeta.report.unchecked_databases import find_unchecked_databases, warn_of_unchecked_databases
+from etcdmeta.report.trouble_kinds import TroubleKind
 
 _MAX_SHARDS_NAMED = 100
 _MAX_CAUSES = 8
@@ -179,8 +179,8 @@ def _count_lasting_copies(owners: Collection[OwnerDetails]) -> int:
 
 
 def _find_doubts(snapshot: Snapshot, alarms: Collection[str]) -> Iterator[str]:
-    for alarm in alarms:
-        yield f"{describe_alarm(alarm)}, so a node that stops cannot come back; see `etcdmeta health`"
+    for trouble in find_alarm_troubles(alarms):
+        yield f"{trouble.words}, so a node that stops cannot come back; see `etcdmeta health`"
     if snapshot.has_unaccepted_restore or snapshot.is_held:
         yield "after a restore, copies may lack points until the cluster is released; see `etcdmeta health`"
     if snapshot.unreadable:
@@ -256,7 +256,8 @@ def _find_warnings(snapshot: Snapshot, owned: ShardStatuses, node_ids: Collectio
     partners = {owner.node_id for status, _ in owned.counted() for owner in _others(status, node_ids) if owner.serves}
     if unreported := [node_id for node_id in partners if snapshot.is_live(node_id) is None]:
         yield f"liveness is not reported by {name_nodes(unreported)}: check yourself that the database runs there"
-    yield from warn_of_unchecked_databases(partners.intersection(find_unchecked_databases(snapshot)))
+    if unchecked := [each.node_id for each in map(snapshot.liveness, partners) if each and each.database_unchecked]:
+        yield TroubleKind.NO_DATABASE_CHECK.wording.format(name_nodes(unchecked))
     if planned := [node_id for node_id in partners if snapshot.node(node_id).is_in_maintenance(now)]:
         yield f"in maintenance, and counted as running: {name_nodes(planned)}"
     if ungated := [node_id for node_id in node_ids if not snapshot.node(node_id).uses_gate]:

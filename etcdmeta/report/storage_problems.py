@@ -6,8 +6,10 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 from etcdmeta.model.entities import StorageProblem
-from etcdmeta.model.names import list_some
+from etcdmeta.model.names import name_nodes
 from etcdmeta.report.items import Id, Item, OptionalTime
+from etcdmeta.report.trouble_kinds import TroubleKind
+from etcdmeta.report.verdicts import Steps, Trouble
 
 
 class StorageProblemItem(Item):
@@ -30,9 +32,9 @@ def make_storage_problem_items(problems: Mapping[int, Sequence[StorageProblem]])
     return [StorageProblemItem.of(problem, node_id=node_id) for node_id in problems for problem in problems[node_id]]
 
 
-def name_storage_problems(problems: Mapping[int, Sequence[StorageProblem]]) -> list[str]:
-    """One phrase for each kind: ``storage hangs: n2``, ``disk full: n1, n3``."""
-    nodes: defaultdict[str, list[str]] = defaultdict(list)
+def find_storage_troubles(problems: Mapping[int, Sequence[StorageProblem]], steps: Steps = ()) -> list[Trouble]:
+    """One for each kind: ``storage hangs: n2``, ``disk full: n1, n3``."""
+    nodes: defaultdict[str, list[int]] = defaultdict(list)
     for item in make_storage_problem_items(problems):
-        nodes[item.summary].append(f"n{item.node_id}")
-    return [f"{summary}: {list_some(names)}" for summary, names in nodes.items()]
+        nodes[item.summary].append(item.node_id)
+    return [Trouble.of(TroubleKind.STORAGE, s, name_nodes(ids), steps=steps, node_ids=ids) for s, ids in nodes.items()]

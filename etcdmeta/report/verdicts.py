@@ -1,125 +1,78 @@
-"""What a trouble is, and what follows from a list of them: the verdict, its reasons, the warnings and the next steps.
-
-`etcdmeta.report.troubles` finds the troubles of a cluster.
-"""
+"""A trouble, and what follows from a list of them: the verdict, its reasons, the warnings and the next steps."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
-from enum import Enum, Flag, auto
 
 from etcdmeta.model.health import Health
 from etcdmeta.report.advice import Advice, without_repeats
+from etcdmeta.report.trouble_kinds import Severity, TroubleKind
 
-
-class Screen(Flag):
-    """Where a trouble is shown. `check` shows those of `health`, and the status page those of both."""
-
-    HEALTH = auto()
-    SHARD_STATUS = auto()
-
-
-class TroubleKind(Enum):
-    """What a trouble is about."""
-
-    ETCD = auto()  # its members and alarms, or the agents that stand for them
-    SLOW_ENDPOINT = auto()
-    CACHE = auto()  # the data that the screen shows
-    NODE_DOWN = auto()
-    UNREACHABLE = auto()
-    FLAPPING = auto()
-    BUSY = auto()
-    NODE_PROBLEM = auto()  # what a live node reports that it cannot do
-    JOB = auto()  # of a builder
-    CLOCK = auto()
-    OTHER_ETCD = auto()
-    RELEASE = auto()
-    STORAGE = auto()
-    DISK = auto()
-    HOLD = auto()
-    SHARDS = auto()
-    COPIES = auto()  # of shards that are served
-    PLAN = auto()
-    PLACEMENT = auto()
-    RISK = auto()  # it does not lower the verdict, but `check` exits with WARNING
-    UNCHECKED = auto()  # a part that the verdict does not cover
-
-
-_TOLERABLE = frozenset(
-    {
-        TroubleKind.UNREACHABLE,
-        TroubleKind.STORAGE,
-        TroubleKind.DISK,
-        TroubleKind.COPIES,
-        TroubleKind.PLAN,
-        TroubleKind.NODE_PROBLEM,
-    }
-)
-"""What a lenient verdict does not count. If one of these makes a shard unavailable, that is a trouble of its own."""
+_VERDICTS = dict(zip(Severity, (Health.UNAVAILABLE, Health.UNKNOWN, Health.DEGRADED, Health.OK), strict=True))
+Steps = Iterable[Advice] | Callable[[], Iterable[Advice]]
 
 
 @dataclass(frozen=True, slots=True)
 class Trouble:
-    """Something that is wrong with a cluster, or worth a warning.
+    """Something that is wrong with a cluster, or worth knowing.
 
-    - ``severity``: the best verdict that it allows. With ok, it is only a warning.
-    - ``words``: one phrase. It is empty if the screen shows the trouble in another form, such as a table.
-    - ``steps``: returns what to do. It is called only if the steps are shown, because it may have to plan a rebalance.
-    - ``blocks``: no step of a later trouble works, or can be trusted, while this one lasts.
+    - ``steps``: what to do. A function is called only if they are shown, because it may have to plan a rebalance.
+    - ``node_ids``: the nodes that the steps mend.
+    - ``is_tolerated``: the verdict is a lenient one, and does not count it.
     """
 
     kind: TroubleKind
-    severity: Health
-    words: str = ""
-    steps: Callable[[], Iterable[Advice]] = field(default=tuple, compare=False)
-    screens: Screen = Screen.HEALTH
-    blocks: bool = False
+    words: str
+    steps: Steps = field(default=(), compare=False)
+    node_ids: tuple[int, ...] = ()
+    is_tolerated: bool = False
+
+    @classmethod
+    def of(cls, kind: TroubleKind, *particulars: object, steps: Steps = (), node_ids: Iterable[int] = ()) -> Trouble:
+        return cls(kind, kind.wording.format(*particulars), steps, tuple(node_ids))
+
+    @property
+    def verdict(self) -> Health:
+        """The best one that it allows."""
+        return Health.OK if self.is_tolerated else _VERDICTS[self.kind.severity]
 
     @property
     def counts(self) -> bool:
-        """Whether it lowers the verdict."""
-        return self.severity is not Health.OK
+        return self.verdict is not Health.OK
 
 
 def judge(troubles: Iterable[Trouble]) -> Health:
-    """The verdict is the worst severity."""
-    return min((trouble.severity for trouble in troubles), key=lambda health: health.severity, default=Health.OK)
+    return min((trouble.verdict for trouble in troubles), key=lambda health: health.severity, default=Health.OK)
 
 
 def tolerate(troubles: Iterable[Trouble]) -> list[Trouble]:
-    """The troubles for a lenient verdict. Those that it does not count become warnings, and are still shown."""
-    return [
-        replace(trouble, severity=Health.OK, words=f"not counted: {trouble.words}")
-        if trouble.counts and trouble.kind in _TOLERABLE
-        else trouble
-        for trouble in troubles
-    ]
+    """The troubles for a lenient verdict. Those that it does not count are still shown."""
+    return [replace(trouble, is_tolerated=trouble.counts and not trouble.kind.always_counts) for trouble in troubles]
 
 
-def escalate_unavailable_shards(troubles: Iterable[Trouble]) -> list[Trouble]:
-    """Returns the troubles, with the severity of unavailable shards raised from degraded to unavailable."""
-    return [
-        replace(trouble, severity=Health.UNAVAILABLE) if trouble.kind is TroubleKind.SHARDS else trouble
-        for trouble in troubles
-    ]
+def worst_first(troubles: Iterable[Trouble]) -> list[Trouble]:
+    return sorted(troubles, key=lambda trouble: (trouble.verdict.severity, trouble.kind.value))
 
 
 def list_reasons(troubles: Iterable[Trouble]) -> list[str]:
     """The words of the troubles that count, the worst first."""
-    worst_first = sorted(troubles, key=lambda trouble: trouble.severity.severity)
-    return [trouble.words for trouble in worst_first if trouble.counts and trouble.words]
+    return [trouble.words for trouble in worst_first(troubles) if trouble.counts]
 
 
 def list_warnings(troubles: Iterable[Trouble]) -> list[str]:
     """The words of the troubles that do not count."""
-    return [trouble.words for trouble in troubles if not trouble.counts and trouble.words]
+    return [f"not counted: {t.words}" if t.is_tolerated else t.words for t in worst_first(troubles) if not t.counts]
 
 
-def list_steps(troubles: Sequence[Trouble]) -> list[Advice]:
-    """What to do, in the order of the troubles. Warnings come last."""
-    end = next((index + 1 for index, trouble in enumerate(troubles) if trouble.blocks), len(troubles))
-    in_order = sorted(troubles[:end], key=lambda trouble: not trouble.counts)
-    # Troubles can share one function, which need not run twice.
-    functions = dict.fromkeys(trouble.steps for trouble in in_order)
-    return without_repeats(step for find_steps in functions for step in find_steps())
+def troubles_json(troubles: Iterable[Trouble]) -> list[dict[str, str]]:
+    return [{"kind": str(t.kind), "severity": str(t.kind.severity), "text": t.words} for t in worst_first(troubles)]
+
+
+def list_steps(troubles: Iterable[Trouble], screen: str = "") -> list[Advice]:
+    """What to do, in the order of the table. ``screen``: the command that shows the steps, which is not one of them."""
+    in_order = sorted(troubles, key=lambda trouble: (not trouble.counts, trouble.kind.value))
+    end = next((index + 1 for index, trouble in enumerate(in_order) if trouble.kind.blocks), len(in_order))
+    shared = {id(trouble.steps): trouble.steps for trouble in in_order[:end]}  # A function need not run twice.
+    found = (step for steps in shared.values() for step in (steps() if callable(steps) else steps))
+    return without_repeats(step for step in found if not screen or step.command != screen)

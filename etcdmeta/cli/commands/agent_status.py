@@ -36,10 +36,11 @@ from etcdmeta.report.agents import (
     warn_of_down_databases,
 )
 from etcdmeta.report.listing import MIN_REASON_WIDTH, RED, Column, Listing, problem_column
-from etcdmeta.report.node_problems import find_unreachable_nodes, name_unreachable_nodes
+from etcdmeta.report.node_problems import find_unreachable_nodes
 from etcdmeta.report.nodes import find_agent_nodes
-from etcdmeta.report.storage_problems import name_storage_problems
+from etcdmeta.report.storage_problems import find_storage_troubles
 from etcdmeta.report.text import format_time_to_second
+from etcdmeta.report.trouble_kinds import TroubleKind
 from etcdmeta.rpc.position import decode_position
 
 if TYPE_CHECKING:
@@ -106,14 +107,15 @@ def _read_cluster_agents(session: CliSession) -> _ClusterAgents:
     store = session.store(or_agents=True)
     has_warned_of_outage = uses_agents(store) and not session.settings.uses_agents
     snapshot, info = session.read_snapshot()
+    unreachable = find_unreachable_nodes(snapshot)
     return _ClusterAgents(
         info=info,
         nodes=find_agent_nodes(snapshot),
         dead=find_dead_agents(snapshot),
         warnings=[
             *warn_of_down_databases(snapshot),
-            *name_unreachable_nodes(find_unreachable_nodes(snapshot)),
-            *name_storage_problems(snapshot.all_storage_problems()),
+            *([TroubleKind.UNREACHABLE.wording.format(name_nodes(unreachable))] if unreachable else []),
+            *(trouble.words for trouble in find_storage_troubles(snapshot.all_storage_problems())),
         ],
         has_warned_of_outage=has_warned_of_outage,
     )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Annotated, Any
+from typing import Any
 
 import typer
 from typer.exceptions import TyperException
@@ -26,25 +26,18 @@ from etcdmeta.report.etcd_warnings import QUOTA_WARNING_FRACTION
 from etcdmeta.report.health_check import collect_health
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.text import describe_lag
-from etcdmeta.report.verdicts import Trouble, TroubleKind, judge, list_reasons, list_warnings
+from etcdmeta.report.trouble_kinds import TroubleKind
+from etcdmeta.report.verdicts import Trouble, judge, list_reasons, list_warnings
 
 app = single_command()
 
 STATUS_WORDS = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
 """The index of a word is its exit code."""
 _OK, _WARNING, _CRITICAL, _UNKNOWN = range(4)
-_VERDICT_STATUS = {Health.OK: _OK, Health.UNAVAILABLE: _CRITICAL, Health.UNKNOWN: _UNKNOWN}
+_VERDICT_STATUS = {Health.OK: _OK, Health.DEGRADED: _WARNING, Health.UNAVAILABLE: _CRITICAL, Health.UNKNOWN: _UNKNOWN}
 _MAX_TEXT_LENGTH = 2048  # characters; older monitoring systems read at most 4 KiB
 _RELIEF = "`etcdmeta health` says whether `etcdmeta plan rebalance` or `etcdmeta cluster delete-files` relieves a disk"
 """To know which one helps, a rebalance must be planned. That can take longer than a monitoring system waits."""
-
-CriticalShards = Annotated[
-    bool,
-    typer.Option(
-        "--critical-shards",
-        help="Report CRITICAL instead of WARNING while a shard is unavailable, also with --lenient.",
-    ),
-]
 
 
 class _CheckCommand(Subcommand):
@@ -69,13 +62,7 @@ class _CheckCommand(Subcommand):
     epilog="Prints one line in the format of Nagios plugins, whatever --output says. Exit code: 0 OK, 1 WARNING, "
     "2 CRITICAL, 3 UNKNOWN. `etcdmeta health` shows the details.",
 )
-def check(
-    session: CliSession,
-    quota: Quota = "2GiB",
-    any_version: AnyVersion = False,
-    lenient: Lenient = False,
-    critical_shards: CriticalShards = False,
-) -> int:
+def check(session: CliSession, quota: Quota = "2GiB", any_version: AnyVersion = False, lenient: Lenient = False) -> int:
     """Check etcd, the nodes and the shards, for a monitoring system."""
     try:
         size = parse_size(quota)
@@ -86,7 +73,6 @@ def check(
             quota=size,
             any_version=any_version,
             lenient=lenient,
-            critical_shards=critical_shards,
         )
     except EtcdMetaError as error:
         status = _CRITICAL if isinstance(error, Unavailable) else _UNKNOWN
@@ -102,29 +88,22 @@ def check(
 
 
 def describe_health(found: ClusterHealth, troubles: Sequence[Trouble]) -> tuple[int, str]:
-    """Return the exit code and the text: reasons and warnings, or if there are none, the most important facts.
+    """Return the exit code and the text: the reasons, or if there are none, the main facts. Then come the warnings."""
+    reasons = list_reasons(troubles)
+    if any(trouble.kind is TroubleKind.DISK_NEARLY_FULL and trouble.counts for trouble in troubles):
+        reasons.append(_RELIEF)
+    return _VERDICT_STATUS[judge(troubles)], "; ".join(
+        [*(reasons or [_describe_facts(found)]), *list_warnings(troubles)]
+    )
 
-    A risk turns OK into WARNING. Other warnings, such as what a lenient verdict does not count, are only named.
-    """
-    risks = [trouble for trouble in troubles if trouble.kind is TroubleKind.RISK]
-    others = [trouble for trouble in troubles if trouble.kind not in (TroubleKind.RISK, TroubleKind.UNCHECKED)]
-    status = _VERDICT_STATUS.get(judge(troubles), _WARNING)
-    if status == _OK and risks:
-        status = _WARNING
-    problems = list_reasons(troubles)
-    if any(trouble.kind is TroubleKind.DISK for trouble in troubles):
-        problems.append(_RELIEF)
-    problems += list_warnings([*risks, *others])
-    if problems:
-        return status, "; ".join(problems)
+
+def _describe_facts(found: ClusterHealth) -> str:
     facts = [f"{len(found.answering)} of {len(found.members)} {'agents' if found.are_agents else 'members'} answer"]
     if not found.are_agents:
         facts += [f"{member.endpoint} is the leader" for member in found.answering if member.is_leader]
         facts += [f"{member.endpoint} is a learner" for member in found.answering if member.is_learner]
     facts.append(f"cache {found.cache.state}, {describe_lag(found.cache.age)}")
-    facts += found.unchecked
-    facts += found.nodes.describe()
-    return status, ", ".join(facts)
+    return ", ".join([*facts, *found.nodes.describe()])
 
 
 def format_performance_data(found: ClusterHealth, *, quota: int) -> list[str]:

@@ -17,12 +17,13 @@ from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.model.byte_sizes import parse_size
 from etcdmeta.model.names import pluralize
+from etcdmeta.report.advice import CHECK_ETCD
 from etcdmeta.report.cluster_health import ClusterHealth
 from etcdmeta.report.health_check import collect_health
 from etcdmeta.report.health_listing import make_health_listing
 from etcdmeta.report.listing import SnapshotInfo
-from etcdmeta.report.shard_troubles import ShardTrouble
 from etcdmeta.report.text import describe_lag
+from etcdmeta.report.trouble_kinds import TroubleKind
 from etcdmeta.report.verdicts import judge, list_reasons, list_steps
 
 app = single_command()
@@ -32,17 +33,16 @@ Quota = Annotated[
     typer.Option(
         "--quota",
         metavar="BYTES",
-        help="Value of etcd's --quota-backend-bytes, such as 8GiB; a warning is printed at 80 % of it. "
+        help="Value of etcd's --quota-backend-bytes, such as 8GiB; 80 % of it make the verdict degraded. "
         "Not used if etcd reports its quota (3.6 and newer).",
     ),
 ]
-AnyVersion = Annotated[bool, typer.Option("--any-version", help="Do not warn about etcd releases with known defects.")]
+AnyVersion = Annotated[bool, typer.Option("--any-version", help="Accept an etcd release with known defects.")]
 Lenient = Annotated[
     bool,
     typer.Option(
         "--lenient",
-        help="Do not count troubles of copies, plans, disks, storage, requests and unreachable nodes, as long as "
-        "every shard is served. They are still shown.",
+        help="Only ask whether etcd and the nodes run, and every shard is served. Other troubles are still shown.",
     ),
 ]
 
@@ -71,7 +71,7 @@ def health(
         as_of = time.time_ns() - int(cache.age * 1e9)
         info = SnapshotInfo(cache.cluster_id, cache.generation, cache.revision, as_of, cache.age)
     output.print_listing(make_health_listing(found, troubles), info)
-    if output.is_table and not session.quiet and (advice := list_steps(troubles)):
+    if output.is_table and not session.quiet and (advice := list_steps(troubles, CHECK_ETCD.command)):
         output.print_lines(["", *next_lines(advice, output.render_options())])
     return find_verdict_exit_code(verdict)
 
@@ -89,7 +89,7 @@ def _format_facts(found: ClusterHealth) -> Iterator[str]:
         yield f"cache {cache.state}, generation {cache.generation}, {describe_lag(cache.age)}"
     yield from found.nodes.describe()
     # These two are shown here only if the reasons below do not name them, such as in a maintenance period.
-    if found.damaged_copies and not found.shard_troubles.get(ShardTrouble.DAMAGED_COPY):
+    if found.damaged_copies and not found.shard_troubles.get(str(TroubleKind.DAMAGED_COPY)):
         yield pluralize(found.damaged_copies, "damaged copy", "damaged copies")
-    if found.catching_up and not found.shard_troubles.get(ShardTrouble.CATCHING_UP):
+    if found.catching_up and not found.shard_troubles.get(str(TroubleKind.CATCHING_UP)):
         yield f"{pluralize(found.catching_up, 'shard')} catching up"

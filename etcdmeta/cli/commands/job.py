@@ -30,7 +30,7 @@ def list_(session: CliSession) -> None:
     snapshot, info = session.read_snapshot()
     found, output = _read(session, snapshot), session.output
     output.print_listing(make_job_listing(found, time.time_ns()), info)
-    if output.is_table and not session.quiet and (advice := list_steps(list(find_job_troubles(found)))):
+    if output.is_table and not session.quiet and (advice := list_steps(find_job_troubles(found))):
         output.print_lines(["", *next_lines(advice, output.render_options())])
 
 

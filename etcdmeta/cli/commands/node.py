@@ -37,7 +37,6 @@ from etcdmeta.model.times import format_time
 from etcdmeta.report.advice import CHECK_ETCD, Advice, without_repeats
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
 from etcdmeta.report.impairment_advice import advise_on_unreachable_node
-from etcdmeta.report.insecure_nodes import find_insecure_nodes
 from etcdmeta.report.node_advice import advise_on_lost_node
 from etcdmeta.report.node_problems import find_problems_of_node
 from etcdmeta.report.nodes import (
@@ -56,7 +55,6 @@ from etcdmeta.report.shard_overview import OWNER_SYMBOLS
 from etcdmeta.report.silent_nodes import find_all_silent_nodes
 from etcdmeta.report.size_text import describe_total
 from etcdmeta.report.text import format_size, format_time_to_second
-from etcdmeta.report.unchecked_databases import find_unchecked_databases
 
 app = command_group("node")
 
@@ -280,11 +278,12 @@ def _format_unusual_facts(snapshot: Snapshot, item: NodeItem) -> list[tuple[str,
     if item.maintenance_until:
         until = f"until {format_time(item.maintenance_until)}"
         fields.append(("Maintenance", f"{until}: {item.maintenance_reason}" if item.maintenance_reason else until))
+    liveness = snapshot.liveness(item.id)
     if item.database_problem:
         fields.append(("Database", f"down: {item.database_problem}"))
-    elif item.id in find_unchecked_databases(snapshot):
+    elif liveness and liveness.database_unchecked:
         fields.append(("Database", "unknown: the agent has no --database-check"))
-    if item.id in find_insecure_nodes(snapshot):
+    if liveness and liveness.insecure:
         fields.append(("TLS", "waived: the agent runs with --insecure"))
     for problem in item.storage_problems or ():
         since = f" since {format_time_to_second(problem.since)}" if problem.since else ""

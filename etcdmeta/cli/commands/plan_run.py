@@ -194,7 +194,7 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
     notices = describe_other_plans(snapshot, draft)
     warnings = find_rebalance_warnings(snapshot, time.time_ns()) if draft.kind == PlanKind.REBALANCE else []
     if draft.kind == PlanKind.REBALANCE and is_empty:
-        warnings += warn_of_idle_nodes(snapshot, time.time_ns())
+        warnings += warn_of_idle_nodes(snapshot, time.time_ns(), least_size=0)
     if not (options.starts and output.is_table):  # Otherwise `confirm_plan` has shown them.
         warnings += find_space_warnings(snapshot, draft.moves, draft)
         warnings += describe_plan_selectors(snapshot, draft.moves, draft.subjects, time.time_ns())

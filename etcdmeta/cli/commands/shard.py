@@ -43,7 +43,7 @@ ShardIds = Annotated[list[int], typer.Argument(metavar="ID", parser=parse_shard_
     app,
     "status",
     epilog="Filters of different kinds must all match; of several values for one filter, any may match."
-    "\n\nExit code: 0 ok, 10 degraded, orphan or surplus, 11 unavailable, 12 unknown.",
+    "\n\nExit code: 0 ok, 10 degraded, 11 unavailable, 12 unknown.",
 )
 def status(
     session: CliSession,

@@ -14,6 +14,7 @@ from etcdmeta.model.health import (
     Health,
 )
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.report.advice import CHECK_ETCD
 from etcdmeta.report.parse import parse_id, parse_time_argument
 from etcdmeta.report.shard_status import (
     STATE_FILTERS,
@@ -22,6 +23,8 @@ from etcdmeta.report.shard_status import (
     evaluate_current_shards,
     evaluate_shards,
 )
+from etcdmeta.report.trouble_kinds import TroubleKind
+from etcdmeta.report.verdicts import Trouble
 
 parse_shard_id = partial(parse_id, what="shard")
 OptionalShardIds = Annotated[
@@ -50,7 +53,12 @@ def make_status_view(
         if session.at_generation is not None:
             now = info.as_of or time.time_ns()
             return evaluate_shards(snapshot, info, shard_filter, now=now, problem="past snapshot", past=True)
-    view = evaluate_current_shards(session.store(), snapshot, shard_filter, max_age=max_age, outage=session.outage)
+    outage = None
+    if session.outage:
+        outage = Trouble.of(TroubleKind.NO_MAJORITY, steps=[CHECK_ETCD])
+    elif session.is_from_agents:
+        outage = Trouble.of(TroubleKind.NO_ENDPOINT, session.settings.endpoints, steps=[CHECK_ETCD])
+    view = evaluate_current_shards(session.store(), snapshot, shard_filter, max_age=max_age, outage=outage)
     return view._replace(is_from_agents=session.is_from_agents)
 
 

@@ -28,7 +28,6 @@ from etcdmeta.cli.display.table import (
     verdict_lines,
 )
 from etcdmeta.cli.display.text import escape_unprintable, to_ascii
-from etcdmeta.model.entities import NodeProblemKind
 from etcdmeta.model.health import Health, HealthSummary, OwnerDetails, ShardStatus, format_seconds
 from etcdmeta.model.names import format_policy, name_nodes, pluralize
 from etcdmeta.model.states import OwnerStatus
@@ -46,6 +45,7 @@ from etcdmeta.report.shard_overview import (
     running_copy_lines,
 )
 from etcdmeta.report.shard_status import StatusView
+from etcdmeta.report.shard_troubles import OF_HEALTH
 from etcdmeta.report.size_text import format_data_size, format_size_cell
 from etcdmeta.report.text import (
     describe_copy,
@@ -57,9 +57,15 @@ from etcdmeta.report.text import (
     format_rate,
     format_size,
 )
+from etcdmeta.report.trouble_kinds import TroubleKind
+from etcdmeta.report.verdicts import list_reasons
 
 _SMALL_TERMINAL_LINES = 32
 """On a terminal with fewer lines, the overview is shorter, so that more shards fit."""
+
+_MAX_REASONS = 3
+_IN_COUNTS = {*OF_HEALTH.values(), TroubleKind.SHARDS_IN_MAINTENANCE}
+"""The line that counts the shards by their health shows these troubles."""
 
 MARK_COLOURS = {symbol.mark: symbol.colour for symbol in OWNER_SYMBOLS.values() if symbol.colour}
 
@@ -115,30 +121,17 @@ def _header(view: StatusView, options: RenderOptions) -> list[str]:
     facts = [f"cluster {info.cluster_id}", f"generation {info.generation}", *_describe_nodes(summary)]
     if isfinite(info.age) or not view.problem:
         facts.append(describe_lag(info.age))
-    if view.snapshot.cluster is not None and view.snapshot.cluster.is_read_only_by_operator:
+    if view.snapshot.cluster is not None and view.snapshot.cluster.is_read_only_by_operator and view.filtered:
         facts.append("read-only")
-    facts += map(options.complete, view.describe_causes())
-    if view.problem:
+    reasons = list_reasons(trouble for trouble in view.findings if trouble.kind not in _IN_COUNTS)
+    if _is_small_terminal(options) and len(reasons) > _MAX_REASONS + 1:
+        reasons[_MAX_REASONS:] = [f"{len(reasons) - _MAX_REASONS} more in `etcdmeta health`"]
+    facts += map(options.complete, reasons)
+    if view.problem and not view.is_outdated:
         facts.append(options.complete(view.problem))
-        if view.is_from_agents:
-            facts.append("showing what the agents know")
-    if view.is_ok_without_nodes:
-        first_lines = verdict_lines(Health.UNAVAILABLE, facts, options, word="ALL DOWN")
-    elif word := name_failing_requests(view):
-        first_lines = verdict_lines(Health.DEGRADED, facts, options, word=word)
-    else:
-        first_lines = verdict_lines(summary.verdict, facts, options)
-    return [*first_lines, *join_to_width(_describe_counts(view), " · ", 0, options)]
-
-
-def name_failing_requests(view: StatusView) -> str:
-    """Return the words that replace OK while requests keep failing, or "". With a filter, the verdict stays ok."""
-    failing = view.find_failing_requests() if view.summary.verdict is Health.OK else set()
-    if len(failing) > 1:
-        return "REQUESTS FAIL"
-    if NodeProblemKind.WRITES_FAIL in failing:
-        return "WRITES FAIL"
-    return "READS FAIL" if failing else ""
+    if view.problem and view.is_from_agents:
+        facts.append("showing what the agents know")
+    return [*verdict_lines(summary.verdict, facts, options), *join_to_width(_describe_counts(view), " · ", 0, options)]
 
 
 def _describe_nodes(summary: HealthSummary) -> list[str]:

@@ -252,9 +252,9 @@ def format_fields(fields: Sequence[tuple[str, str | int]]) -> list[str]:
 _VERDICT_WIDTH = 11
 
 
-def verdict_lines(verdict: Health, facts: Sequence[str], options: RenderOptions, *, word: str = "") -> list[str]:
-    """Return the first lines of a screen: the verdict, or ``word`` in its colour, and the facts beside it."""
-    word = word or verdict.upper()
+def verdict_lines(verdict: Health, facts: Sequence[str], options: RenderOptions) -> list[str]:
+    """Return the first lines of a screen: the verdict, and the facts beside it."""
+    word = verdict.upper()
     first, *rest = join_to_width(facts, " · ", max(_VERDICT_WIDTH, len(word) + 1), options)
     return [options.paint(word, HEALTH_COLOURS[verdict]) + first[len(word) :], *rest]
 
