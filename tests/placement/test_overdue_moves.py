@@ -9,10 +9,8 @@ from etcdmeta.model.plans import Move, PlanKind
 from etcdmeta.placement import PlanDraft
 from etcdmeta.placement.overdue_moves import find_overdue_moves
 from etcdmeta.records import keys
-from etcdmeta.report.cluster_health import ClusterHealth
-from etcdmeta.report.troubles import find_health_troubles
-from etcdmeta.report.verdicts import TroubleKind
-from tests.cli.commands.test_health import CURRENT, ONE
+from etcdmeta.report.trouble_kinds import TroubleKind
+from etcdmeta.report.troubles import find_policy_troubles
 from tests.commands.conftest import MONDAY
 from tests.model.snapshots import make_group
 from tests.placement.disks import NOON
@@ -29,9 +27,8 @@ def make_cluster():
 
 def list_risks(cluster):
     """Returns the warnings that make `check` fail."""
-    health = ClusterHealth(ONE, CURRENT)
-    troubles = find_health_troubles(health, cluster.snapshot, NOON)
-    return [trouble.words for trouble in troubles if trouble.kind is TroubleKind.RISK]
+    troubles = find_policy_troubles(cluster.snapshot, NOON)
+    return [trouble.words for trouble in troubles if trouble.kind is TroubleKind.MOVES_STUCK]
 
 
 def change_cluster(cluster, **fields):

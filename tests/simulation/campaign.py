@@ -16,7 +16,7 @@ from etcdmeta.node.data import column_digests, pages
 from etcdmeta.node.repair import fetching
 from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.node.times import NodeTimes
-from etcdmeta.report.verdicts import TroubleKind
+from etcdmeta.report.trouble_kinds import TroubleKind
 from tests.points_campaign.checker import find_unsettled
 from tests.points_campaign.clients import DATABASE, Outcome
 from tests.points_campaign.node import wrap

@@ -7,7 +7,7 @@ from functools import partial
 
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.report.health_check import collect_health
-from etcdmeta.report.verdicts import TroubleKind
+from etcdmeta.report.trouble_kinds import TroubleKind
 from tests.points_campaign.stage import Finding
 from tests.simulation.clients import Client
 from tests.simulation.world.network import CUT, LinkFault

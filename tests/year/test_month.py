@@ -11,10 +11,9 @@ from etcdmeta.errors import PointsRefused
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.expiry import count_overdue_groups
 from etcdmeta.model.retention import is_expired
-from etcdmeta.report.health_check import find_snapshot_warnings
 from tests.sizes import soak
 from tests.year.cluster import DAY, HOUR, MINUTE, Machine
-from tests.year.written_cluster import DATABASE, SERIES, LimitedCluster, Point, WrittenCluster
+from tests.year.written_cluster import DATABASE, SERIES, LimitedCluster, Point, WrittenCluster, find_rule_warnings
 
 pytestmark = pytest.mark.long
 
@@ -111,7 +110,7 @@ def test_a_month(start):
         assert SIZE <= cluster.peak <= 1.25 * SIZE
         assert len(list_truncated(cluster)) <= 8
         assert not cluster.notes
-        assert not list(find_snapshot_warnings(cluster.store.latest(), cluster.now()))
+        assert not (find_rule_warnings(cluster.store.latest(), cluster.now()))
         print(
             f"\nsteady: {steady_mean / SIZE:.2f} of the size on average, {steady_truncated} truncated; month: peak "
             f"{cluster.peak / SIZE:.2f}, {len(list_truncated(cluster))} of {len(groups)} groups truncated; "

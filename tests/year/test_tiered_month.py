@@ -9,11 +9,10 @@ from etcdmeta.agent.config import DEFAULT_SERVICES, REPAIR_SERVICE
 from etcdmeta.commands.plan import MAX_ENDED_PLANS
 from etcdmeta.model.durations import SECOND
 from etcdmeta.placement.overdue_moves import OVERDUE_AFTER, find_overdue_moves
-from etcdmeta.report.health_check import find_snapshot_warnings
 from tests.year.cluster import DAY, HOUR, MINUTE, Machine
 from tests.year.test_month import SIZE, STEADY, daily_rhythm
 from tests.year.tiered_cluster import CHEAP, FAST, TieredCluster
-from tests.year.written_cluster import REPORT_SECONDS, SERIES, Point
+from tests.year.written_cluster import REPORT_SECONDS, SERIES, Point, find_rule_warnings
 
 pytestmark = pytest.mark.long
 
@@ -171,7 +170,7 @@ def test_a_month_with_all_rules(start, services, quiet_step):
         assert counts["late writes during a move"]
         assert counts["steps with a warning"]
         assert not find_overdue_moves(snapshot, cluster.now())
-        assert not list(find_snapshot_warnings(snapshot, cluster.now()))
+        assert not (find_rule_warnings(snapshot, cluster.now()))
         # The first group had less than a day left when the rule was set.
         assert cluster.deleted[0].id == first_group.id
         assert {owner.node_id for shard in cluster.deleted[0].shards for owner in shard.owners} <= cluster.fast

@@ -13,9 +13,8 @@ from etcdmeta.model.tiering import find_due_shards
 from etcdmeta.placement.automatic_plans import MAX_BLOCKED_PLANS
 from etcdmeta.placement.obstacles import find_obstacles
 from etcdmeta.placement.overdue_moves import find_overdue_moves
-from etcdmeta.report.health_check import find_snapshot_warnings
 from tests.year.cluster import DAY, HOUR, MINUTE
-from tests.year.written_cluster import DATABASE, REPORT_SECONDS, SERIES, Point, WrittenCluster
+from tests.year.written_cluster import DATABASE, REPORT_SECONDS, SERIES, Point, WrittenCluster, find_rule_warnings
 
 FAST, CHEAP = {"disk": "ssd"}, {"disk": "hdd"}
 REPLICAS = 2
@@ -275,7 +274,7 @@ class TieredCluster(WrittenCluster):
         self.notes.clear()
         self.counts["steps with a warning"] += bool(stuck)
         if stuck or self.counts["steps"] % WARNING_STEPS == 0:
-            assert not list(find_snapshot_warnings(snapshot, now)), "another rule of the policy is not kept"
+            assert not (find_rule_warnings(snapshot, now)), "another rule of the policy is not kept"
 
     def check_keys(self):
         """Nothing but the groups and the ledger may grow. The simulated year checks the ledger."""

@@ -12,7 +12,8 @@ from etcdmeta.model.durations import SECOND
 from etcdmeta.model.routing import MissingGroup
 from etcdmeta.model.size_record import page_of
 from etcdmeta.replication.groups import check_group_is_allowed, create_groups
-from etcdmeta.report.health_check import find_snapshot_warnings
+from etcdmeta.report.trouble_kinds import TroubleKind
+from etcdmeta.report.troubles import find_policy_troubles
 from tests.year.cluster import MINUTE, TIMEOUT, SimulatedCluster
 
 DATABASE = "metrics"
@@ -20,6 +21,12 @@ SERIES = 2
 REPORT_SECONDS = int(DEFAULT_TIMES.size_period)
 OVERSHOOT_SECONDS = 35 * MINUTE
 """A policy may exceed its max size by the writes of this time: the interval of retention, and the age of a report."""
+
+
+def find_rule_warnings(snapshot, now):
+    """What `health` says about retention, max sizes and shard sizes."""
+    kinds = TroubleKind.RETENTION, TroubleKind.SHARD_SIZE
+    return [trouble.words for trouble in find_policy_troubles(snapshot, now) if trouble.kind in kinds]
 
 
 class Point(NamedTuple):
@@ -176,7 +183,7 @@ class LimitedCluster(WrittenCluster):
         assert self.size <= limit + sum(self._recent_bytes), f"the policy has {self.size / limit:.3f} of its max size"
         # In the first step, a warning rightly says that no node has reported yet.
         if self._steps and self._steps % self._warning_steps == 0:
-            warnings = list(find_snapshot_warnings(self.store.latest(), self.now()))
+            warnings = find_rule_warnings(self.store.latest(), self.now())
             assert not warnings, warnings
 
         super()._run_services()
