@@ -605,7 +605,7 @@ groups:
         annotations:
           summary: "etcd keeps {{ $value | humanize }} revisions, and stops accepting writes when they fill it"
           description: "Run its members with --auto-compaction-mode=revision --auto-compaction-retention=10000."
-      # Before 3.6, etcd does not report its quota. If yours is not the default, replace 2 * 2^30.
+      # Before 3.6, etcd may not report its quota. If yours is not the default, replace 2 * 2^30.
       - alert: EtcdmetaEtcdNearlyFull
         expr: >-
           max by (job) (etcdmeta_etcd_size_bytes

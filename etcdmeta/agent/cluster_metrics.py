@@ -177,7 +177,7 @@ def etcd_metrics(usage: EtcdUsage) -> Iterator[Metric]:
     yield gauge("etcd_oldest_revision", "1: etcd was never compacted.", kept.start if kept else None)
     text = "Size of the database of the etcd member that the agent follows."
     yield gauge("etcd_size_bytes", text, shown.db_size if shown else None)
-    yield gauge("etcd_quota_bytes", "Its quota; etcd reports it since 3.6.", shown.quota if shown else None)
+    yield gauge("etcd_quota_bytes", "Its quota; it can be unknown before etcd 3.6.", shown.quota if shown else None)
     yield gauge("etcd_alarms", "The alarms of etcd, such as NOSPACE.", len(member.alarms) if member else None)
 
 

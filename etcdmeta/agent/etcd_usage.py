@@ -37,23 +37,25 @@ class EtcdUsageProbe:
         self._thread: threading.Thread | None = None
         self._lock = threading.Lock()
 
-    def read(self, store: MetaStore) -> EtcdUsage:
-        """The latest answer."""
+    def read(self, store: MetaStore, *, is_brief: bool) -> EtcdUsage:
+        """The latest answer. ``is_brief``: see `Strategy.status`."""
         with self._lock:
             is_asking = self._thread is not None and self._thread.is_alive()
             if not is_asking and time.monotonic() - self._asked_at >= STATUS_INTERVAL_SECONDS:
                 self._asked_at = time.monotonic()
-                self._thread = threading.Thread(target=self._ask, args=(store,), name="etcdmeta-usage", daemon=True)
+                self._thread = threading.Thread(
+                    target=self._ask, args=(store, is_brief), name="etcdmeta-usage", daemon=True
+                )
                 self._thread.start()
                 self._thread.join(SCRAPE_WAIT_SECONDS)
         return self._usage
 
-    def _ask(self, store: MetaStore) -> None:
+    def _ask(self, store: MetaStore, is_brief: bool) -> None:
         deadline, member = time.monotonic() + _TIMEOUT_SECONDS, None
         with suppress(EtcdMetaError):
             # Only the member that the cache follows: one without a leader would answer too, and get the next commit.
             if endpoint := store.freshness().endpoint:
-                member = store.strategy.status(endpoint, deadline=deadline)
+                member = store.strategy.status(endpoint, deadline=deadline, is_brief=is_brief)
         self._usage = self._usage._replace(member=member)
         if time.monotonic() - self._revisions_read_at >= INTERVAL_SECONDS:
             self._revisions_read_at = time.monotonic()

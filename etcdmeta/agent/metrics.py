@@ -19,7 +19,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from etcdmeta import errors
-from etcdmeta.agent.cluster_metrics import etcd_metrics, shard_metrics, trouble_metrics
+from etcdmeta.agent.cluster_metrics import etcd_metrics, exports_other_nodes, shard_metrics, trouble_metrics
 from etcdmeta.agent.etcd_usage import EtcdUsageProbe
 from etcdmeta.agent.metric_families import counter, gauge
 from etcdmeta.agent.status import AgentInfo
@@ -167,7 +167,8 @@ class AgentMetrics(Collector):
         yield counter("events", "Changes of records applied to the cache.", self._events)
         yield gauge("quarantined_records", "Records that cannot be decoded.", counters["unreadable"])
         if source == "etcd" and age <= MAX_CACHE_AGE_SECONDS:
-            yield from etcd_metrics(self._etcd_usage.read(store))
+            is_brief = not exports_other_nodes(store.latest(), self._info.node_id)
+            yield from etcd_metrics(self._etcd_usage.read(store, is_brief=is_brief))
         snapshot = self._info.snapshot()
         if snapshot is None:  # or it is too old, which cache_age_seconds shows
             return

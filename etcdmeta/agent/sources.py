@@ -311,9 +311,9 @@ class FallbackStrategy:
         log.warning("etcd is unreachable: following the agent at %s", name)
         return _PeerWatchStream(stream, self._is_etcd_reachable)
 
-    def status(self, endpoint: str, *, deadline: float) -> MemberStatus:
+    def status(self, endpoint: str, *, deadline: float, is_brief: bool = False) -> MemberStatus:
         if endpoint != PEERS_ENDPOINT:
-            return self._etcd.status(endpoint, deadline=deadline)
+            return self._etcd.status(endpoint, deadline=deadline, is_brief=is_brief)
         peer, name = self._resolve(endpoint)
         return peer.status(name or endpoint, deadline=deadline)
 

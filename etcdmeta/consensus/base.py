@@ -63,7 +63,7 @@ class MemberStatus:
 
     endpoint: str
     version: str
-    """Empty if etcd shows its status only to root. Then all other fields but ``alarms`` are unknown, too."""
+    """Empty if etcd shows its status only to root, and its HTTP pages cannot be read. Then only ``alarms`` is known."""
     revision: int
     member_id: int
     leader: int
@@ -76,7 +76,7 @@ class MemberStatus:
     db_size_in_use: int | None = None
     """Bytes that would be left of ``db_size`` after a defragmentation."""
     quota: int | None = None
-    """Bytes of ``db_size`` at which the member stops accepting writes. Reported since etcd 3.6."""
+    """Bytes of ``db_size`` at which the member stops accepting writes. It can be unknown before etcd 3.6."""
     is_learner: bool = False
     """A learner receives the data, but does not vote and serves no stores."""
     downgrade_to: str | None = None
@@ -175,7 +175,8 @@ class Strategy(Protocol):
         Empty if other processes cannot reach the members.
         """
 
-    def status(self, endpoint: str, *, deadline: float) -> MemberStatus: ...
+    def status(self, endpoint: str, *, deadline: float, is_brief: bool = False) -> MemberStatus:
+        """``is_brief``: the caller needs only the alarms, so all else may be unknown."""
 
     def close(self) -> None:
         """Ends all calls, watches and threads."""

@@ -126,6 +126,22 @@ class TlsProbes:
         return Unavailable(text, value=endpoint, rule=rule, remedy=remedy)
 
 
+@contextmanager
+def connect_for_http(address: Endpoint, tls: ClientTls) -> Iterator[socket.socket]:
+    """A connection for HTTP/1.1, with the TLS that gRPC would use. Raises OSError, ValueError."""
+    if not address.tls:
+        with _connect(address) as plain:
+            yield plain
+        return
+    context = _make_context()
+    context.set_alpn_protocols(["http/1.1"])
+    _trust(context, tls.ca)
+    if tls.cert is not None and tls.key is not None:
+        load_certificate(context, Path(tls.cert), Path(tls.key))
+    with _shake_hands(address, context) as connection:
+        yield connection
+
+
 # --- One probe
 
 

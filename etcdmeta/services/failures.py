@@ -39,6 +39,7 @@ def is_etcd_well(store: MetaStore) -> bool:
         endpoint = store.freshness().endpoint
         if not endpoint:
             return False
-        return not store.strategy.status(endpoint, deadline=time.monotonic() + _PROBE_TIMEOUT_SECONDS).alarms
+        deadline = time.monotonic() + _PROBE_TIMEOUT_SECONDS
+        return not store.strategy.status(endpoint, deadline=deadline, is_brief=True).alarms
     except EtcdMetaError:
         return False

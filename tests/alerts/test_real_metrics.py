@@ -118,7 +118,7 @@ def test_a_user_that_is_not_root_sees_the_alarm_begin_and_end(etcd_cluster_facto
             return metrics.registry.get_sample_value(f"etcdmeta_etcd_{name}")
 
         wait_until(lambda: read("alarms") == 0, "the agent has asked etcd")
-        assert read("size_bytes") != 0, "a size that etcd hides is unknown"
+        assert 0 < read("size_bytes") < QUOTA_BYTES
         fill_etcd(secured.etcd)
         wait_until(lambda: read("alarms") == 1, "the agent sees the alarm")
         free_etcd(secured.etcd)

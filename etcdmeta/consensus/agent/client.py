@@ -205,7 +205,7 @@ class AgentStrategy(Strategy):
         """The client URLs of etcd's members, as an agent reports them."""
         return tuple(self.call("Status", pb.StatusRequest(), deadline=deadline).etcd_endpoints)
 
-    def status(self, endpoint: str, *, deadline: float) -> MemberStatus:
+    def status(self, endpoint: str, *, deadline: float, is_brief: bool = False) -> MemberStatus:  # noqa: ARG002
         """The status of an agent. Its ``member_id`` is the node's id."""
         response = self.call("Status", pb.StatusRequest(ask_etcd=True), deadline=deadline, endpoint=endpoint)
         return MemberStatus(

@@ -6,6 +6,7 @@ import math
 import re
 import secrets
 import time
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -274,17 +275,19 @@ class EtcdStrategy(Strategy):
         except Fenced:  # the lease does not exist any more
             return
 
-    def status(self, endpoint: str, *, deadline: float) -> MemberStatus:
+    def status(self, endpoint: str, *, deadline: float, is_brief: bool = False) -> MemberStatus:
         """The status that a member reports. Raises `Unavailable` if it does not answer.
 
-        Some releases of etcd, such as 3.5.30, show the status only to root. Other users then get only the alarms, and
-        `Unavailable` from a member that has no leader.
+        Some releases of etcd, such as 3.5.30, answer that call only for root. Other users then get the status from the
+        member's HTTP pages, and `Unavailable` from a member that has no leader. ``is_brief``: the caller needs only
+        the alarms, which spares the member those pages.
         """
         try:
             response = self._call("status", rpc.StatusRequest(), deadline, endpoint)
         except PermissionDenied:
             alarms = self._read_alarms(endpoint, deadline)
-            return MemberStatus(endpoint, version="", revision=0, member_id=0, leader=0, alarms=alarms)
+            found = None if is_brief else self._transport.read_http_status(endpoint, deadline)
+            return replace(found or MemberStatus(endpoint, "", revision=0, member_id=0, leader=0), alarms=alarms)
         return decode_status(endpoint, response)
 
     def _read_alarms(self, endpoint: str, deadline: float) -> tuple[str, ...]:

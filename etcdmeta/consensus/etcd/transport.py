@@ -14,6 +14,7 @@ import grpc
 
 from etcdmeta.consensus.channels import RECENT_ANSWER_SECONDS, ClientTls, Endpoint, code_and_message, drop_traceback
 from etcdmeta.consensus.etcd import errors
+from etcdmeta.consensus.etcd.http_status import read_http_status
 from etcdmeta.consensus.etcd.messages import rpc
 from etcdmeta.consensus.etcd.tokens import HAS_LEADER, PROBE_REQUEST, SUSPICIOUS_SILENCE, TokenKeeper
 from etcdmeta.consensus.etcd.watchdog import MemberWatchdog
@@ -24,6 +25,8 @@ from etcdmeta.errors import PermissionDenied, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
+
+    from etcdmeta.consensus.base import MemberStatus
 
 log = logging.getLogger("etcdmeta.follower")
 
@@ -98,6 +101,11 @@ class EtcdTransport(Transport):
         self.check_usable()
         with self.watchdog.observing(endpoint):
             return super().call(endpoint, method, request, deadline, repeatable=repeatable)
+
+    @uninterrupted
+    def read_http_status(self, endpoint: str, deadline: float) -> MemberStatus | None:
+        """See `read_http_status`."""
+        return read_http_status(self._addresses[endpoint], self._tls, deadline)
 
     def least_timeout(self) -> float:
         """While all members are slow, another one would be no faster, and a repeated request adds to their load."""

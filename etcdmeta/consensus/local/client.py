@@ -287,7 +287,7 @@ class LocalStrategy(Strategy):
         """Empty, because other processes cannot reach this one's memory."""
         return ()
 
-    def status(self, endpoint: str, *, deadline: float) -> MemberStatus:
+    def status(self, endpoint: str, *, deadline: float, is_brief: bool = False) -> MemberStatus:  # noqa: ARG002
         """The status of the only member."""
         self._check(deadline, endpoint)
         return MemberStatus(LOCAL_ENDPOINT, "local", self.cluster.revision, member_id=1, leader=1, is_leader=True)

@@ -51,8 +51,8 @@ def test_authentication(cli: Cli, etcd_cluster_factory: ClusterFactory, tmp_path
         health = cli("health", *at, "-o", "json", env=user)
         assert (health.code, health.items[0]["problem"]) == (0, None), "also if etcd shows its status only to root"
         assert cli("check", "--any-version", *at, env=user).code == 0
-        is_named = any("only to its user root" in warning for warning in health.json["warnings"])
-        assert is_named == (health.items[0]["version"] is None)
+        assert health.items[0]["version"]
+        assert "leader and size" not in health.out
         assert cli("history", *at, env=user).code == 0
     assert cli("cluster", "id", *at, "--user", "writer").code == 2, "no password, and no terminal to ask on"
     login = {"ETCDMETA_USER": "writer", "ETCDMETA_PASSWORD": "geheim"}
