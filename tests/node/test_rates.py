@@ -23,7 +23,7 @@ from etcdmeta.node.data.batches import from_rows
 from etcdmeta.node.data.rows import Row
 from etcdmeta.node.metrics import NodeMetrics
 from etcdmeta.reference.front import make_routes
-from etcdmeta.report.busy_nodes import BusyNodeItem, warn_of_busy_nodes
+from etcdmeta.report.busy_nodes import BusyNodeItem, find_busy_troubles
 from tests.alerts.promtool import IS_EXPECTED
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, TIMEOUT, NodeRig, make_points, shared_rig
@@ -180,8 +180,8 @@ def test_the_screens_name_a_busy_node_and_the_owner_that_holds_it_up(etcd_cluste
 def test_one_warning_covers_all_busy_nodes(of_first, of_second, named, advice):
     first = BusyNodeItem(node_id=1, refused_fraction=0.875, waits_for=(), databases=of_first)
     second = BusyNodeItem(node_id=3, refused_fraction=0.5, waits_for=(), databases=of_second)
-    assert warn_of_busy_nodes([]) == []
-    assert warn_of_busy_nodes([first, second]) == [
+    assert find_busy_troubles([]) == []
+    assert [trouble.words for trouble in find_busy_troubles([first, second])] == [
         f"busy: n1, n3 refuse 50 to 87 % of writes{named}: spread the clients over more nodes, or send less{advice}"
     ]
 

@@ -18,15 +18,11 @@ from etcdmeta.model.verification_record import Verification
 from etcdmeta.records import keys
 from etcdmeta.replication.marks import describe_failed_send
 from etcdmeta.report.changes import describe_change
-from etcdmeta.report.cluster_health import ClusterHealth, count_nodes
 from etcdmeta.report.leftover_notices import describe_dropped_files, describe_files_of_removed_node
 from etcdmeta.report.nodes import make_node_listing
 from etcdmeta.report.shard_explain import ShardHistory, explain_shard
 from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
-from etcdmeta.report.shard_troubles import count_shard_troubles
-from etcdmeta.report.troubles import find_health_troubles
 from etcdmeta.report.verdicts import list_reasons
-from tests.cli.commands.test_health import CURRENT, ONE
 from tests.report.plan_snapshots import plan_record, put_plan
 from tests.report.snapshots import DAY, MIB, NOW, SNAPSHOT_INFO, ClusterBuilder, owner
 from tests.report.test_damage import change_node
@@ -42,10 +38,7 @@ def advice_of(cluster):
 
 
 def health_of(cluster):
-    view = view_of(cluster)
-    counts = count_shard_troubles(view.snapshot, view.statuses, NOW)
-    found = ClusterHealth(ONE, CURRENT, count_nodes(view.snapshot, NOW), shard_troubles=counts)
-    return list_reasons(find_health_troubles(found, view.snapshot, NOW))
+    return list_reasons(view_of(cluster).findings)
 
 
 # --- A node that does not answer

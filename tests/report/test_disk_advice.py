@@ -6,15 +6,13 @@ from etcdmeta.model.entities import StorageProblemKind
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.plans import Move, PlanState
 from etcdmeta.records import keys
-from etcdmeta.report.cluster_health import ClusterHealth, count_nodes
 from etcdmeta.report.disk_advice import find_rebalance_warnings
 from etcdmeta.report.shard_json import make_status_listing
-from etcdmeta.report.troubles import find_health_troubles
+from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
 from etcdmeta.report.verdicts import judge, list_reasons, list_steps, tolerate
-from tests.cli.commands.test_health import CURRENT, ONE
 from tests.report.disk_snapshots import GIB, POLICY, cluster_with, fill, weigh
 from tests.report.plan_snapshots import plan_record, put_plan
-from tests.report.snapshots import DAY, NOW, owner
+from tests.report.snapshots import DAY, NOW, SNAPSHOT_INFO, owner
 from tests.report.test_damage import change_node, view_of
 from tests.report.test_storage_problems import report
 
@@ -46,8 +44,7 @@ def on_every_node():
 
 
 def troubles_of(cluster):
-    snapshot = cluster.snapshot()
-    return find_health_troubles(ClusterHealth(ONE, CURRENT, count_nodes(snapshot, NOW)), snapshot, NOW)
+    return evaluate_shards(cluster.snapshot(), SNAPSHOT_INFO, ShardFilter(), now=NOW).findings
 
 
 def assess(cluster):
@@ -139,7 +136,10 @@ def test_a_rebalance_warns_of_a_disk_that_it_does_not_relieve():
 def test_shard_status_names_the_disk_without_planning(monkeypatch):
     monkeypatch.delattr("etcdmeta.report.disk_advice.find_reliefs")
     view = view_of(filling())
-    assert (view.summary.verdict, view.describe_causes()) == ("ok", ["disk above the high watermark: n1 (93 %)"])
+    assert (view.summary.verdict, list_reasons(view.findings)) == (
+        "degraded",
+        ["disk above the high watermark: n1 (93 %)"],
+    )
     assert [step.command for step in view.advise()] == ["etcdmeta node show 1"]
 
 

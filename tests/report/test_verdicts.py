@@ -1,4 +1,4 @@
-"""What follows from several troubles at once, and that the screens agree on it."""
+"""What follows from several troubles at once."""
 
 from __future__ import annotations
 
@@ -6,24 +6,22 @@ import grpc
 import pytest
 
 from etcdmeta.cache.state import FollowerState
-from etcdmeta.cli.commands.check import describe_health
 from etcdmeta.consensus.channels import connection_error
 from etcdmeta.errors import Unavailable
-from etcdmeta.model.entities import ClusterRecord
-from etcdmeta.model.health import Health
-from etcdmeta.records import keys
-from etcdmeta.report.cluster_health import ClusterHealth, count_nodes
+from etcdmeta.model.plans import Move
+from etcdmeta.report.cluster_health import ClusterHealth
+from etcdmeta.report.etcd_troubles import join_troubles
 from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
-from etcdmeta.report.troubles import find_health_troubles
-from etcdmeta.report.verdicts import Trouble, TroubleKind, judge, list_reasons, list_steps, tolerate
-from tests.cli.commands.test_health import CURRENT, ONE, Member, answers, cache
+from etcdmeta.report.verdicts import judge, list_reasons, list_steps, tolerate
+from tests.cli.commands.test_health import CURRENT, ONE, Member, answers, cache, troubles_of_etcd
 from tests.report.disk_snapshots import POLICY, cluster_with, fill
+from tests.report.plan_snapshots import plan_record, put_plan
 from tests.report.snapshots import NOW, SNAPSHOT_INFO, owner
 
 
 def troubles_of(cluster, members=ONE, freshness=CURRENT):
-    snapshot = cluster.snapshot()
-    return find_health_troubles(ClusterHealth(members, freshness, count_nodes(snapshot, NOW)), snapshot, NOW)
+    view = evaluate_shards(cluster.snapshot(), SNAPSHOT_INFO, ShardFilter(), now=NOW)
+    return join_troubles(troubles_of_etcd(ClusterHealth(members, freshness)), view.findings)
 
 
 def steps_of(troubles):
@@ -69,19 +67,12 @@ def test_no_step_for_a_node_is_given_while_etcd_needs_help(state):
 
 def test_a_lenient_verdict_still_counts_a_node_that_is_down():
     troubles = tolerate(troubles_of(with_a_down_node_and_a_filling_disk()))
-    assert (judge(troubles), list_reasons(troubles)) == ("degraded", ["down: n3"])
+    assert (judge(troubles), list_reasons(troubles)) == ("degraded", ["node down: n3"])
 
 
-def test_check_names_a_warning_without_changing_its_exit_code_or_working_out_steps():
-    warning = Trouble(TroubleKind.PLACEMENT, Health.OK, "n1 is idle", steps=pytest.fail)
-    assert describe_health(ClusterHealth(ONE, CURRENT), [warning]) == (0, "n1 is idle")
-
-
-def test_a_held_cluster_is_degraded_on_both_screens():
-    """The worst shard is an orphan, which is better than degraded."""
-    cluster = cluster_with(0)
-    cluster.group(1, POLICY, NOW, {1: [owner(1), owner(9)]})
-    cluster.put(keys.CLUSTER, ClusterRecord(cluster_id=1, epoch=1, held=True))
-    view = evaluate_shards(cluster.snapshot(), SNAPSHOT_INFO, ShardFilter(), now=NOW)
-    assert view.summary.by_health == {"orphan": 1}
-    assert view.summary.verdict == judge(troubles_of(cluster)) == "degraded"
+def test_a_shard_that_a_running_plan_moves_may_have_an_owner_too_many():
+    cluster = cluster_with(0, 0, replicas=1)
+    cluster.group(1, POLICY, NOW, {1: [owner(1), owner(2)], 2: [owner(1), owner(2)]})
+    assert list_reasons(troubles_of(cluster)) == ["2 shards with too many copies"]
+    put_plan(cluster, plan_record(), [Move(shard_id=1, from_node=1, to_node=2)])
+    assert list_reasons(troubles_of(cluster)) == ["1 shard with too many copies"]

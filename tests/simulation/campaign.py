@@ -241,7 +241,7 @@ class Campaign:
         """A report of failing requests ends soon only if others succeed, so it does not keep the clients away."""
         troubles = ask_health(self.stage.store)
         reasons = [f"health says: {trouble.words}" for trouble in troubles]
-        if all(trouble.kind is TroubleKind.NODE_PROBLEM for trouble in troubles):
+        if all(trouble.kind in (TroubleKind.NODE_PROBLEM, TroubleKind.REQUESTS_FAIL) for trouble in troubles):
             reasons += self._find_refusing_clients()
         return reasons
 

@@ -22,7 +22,7 @@ _SECONDS_PER_TURN = 0.025
 
 def ask_health(store):
     """Returns the troubles that lower the verdict. A node counts as flapping for a long time after its last restart."""
-    _, troubles = collect_health(store, are_agents=False, timeout=5, quota=_ETCD_QUOTA_BYTES)
+    _, troubles = collect_health(store, are_agents=False, timeout=5, quota=_ETCD_QUOTA_BYTES, any_version=True)
     return [trouble for trouble in troubles if trouble.counts and trouble.kind is not TroubleKind.FLAPPING]
 
 

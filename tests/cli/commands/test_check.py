@@ -14,10 +14,10 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.errors import EtcdMetaError, PermissionDenied, Unavailable
 from etcdmeta.report.cluster_health import ClusterHealth, NodeCounts
 from etcdmeta.report.etcd_warnings import find_known_defects
-from etcdmeta.report.troubles import find_health_troubles
-from etcdmeta.report.verdicts import tolerate
+from etcdmeta.report.trouble_kinds import TroubleKind
+from etcdmeta.report.verdicts import Trouble, tolerate
 from etcdmeta.store import Freshness
-from tests.cli.commands.test_health import Member, answers
+from tests.cli.commands.test_health import Member, answers, troubles_of_etcd
 from tests.cli.conftest import Cli, CliResult
 
 # Performance data of Nagios plugins: label=value[unit];[warn];[crit];[min];[max], separated by spaces.
@@ -44,24 +44,25 @@ EMPTY_CACHE = Freshness(FollowerState.COLD, math.inf, 0, 0, None, None, None)
 HEALTHY = replace(FOUND, members=answers(Member("a:1", is_leader=True)), nodes=NodeCounts(3, 2), quarantined=0)
 
 
+FACTS = "1 of 1 members answer, a:1 is the leader, cache live, 0.1 s behind, 2 of 2 nodes live"
+BLOCKED = Trouble.of(TroubleKind.PLAN, "plan 3 is blocked", steps=pytest.fail)  # `check` works out no steps.
+PAUSED = Trouble.of(TroubleKind.JOB_PAUSED, "means", "is paused")
+FLAPPING = Trouble.of(TroubleKind.FLAPPING, "n2")
+
+
 @pytest.mark.parametrize(
-    ("found", "code", "text"),
+    ("troubles", "code", "text"),
     [
-        (HEALTHY, 0, "1 of 1 members answer, a:1 is the leader, cache live, 0.1 s behind, 2 of 2 nodes live"),
-        (replace(HEALTHY, warnings=["an old release"]), 1, "an old release"),
-        (replace(HEALTHY, nodes=NodeCounts(2, 2, flapping=[2]), warnings=["old"]), 1, "flapping: n2; old"),
-        (replace(HEALTHY, members={"b:1": Unavailable("away")}), 2, "no endpoint answers: b:1: away"),
-        (replace(HEALTHY, cache=EMPTY_CACHE), 3, "no data received from etcd yet"),
+        ([], 0, FACTS),
+        ([PAUSED], 0, f"{FACTS}; the job means is paused"),
+        ([PAUSED, BLOCKED], 1, "plan 3 is blocked; the job means is paused"),
+        (tolerate([BLOCKED, FLAPPING]), 1, "flapping: n2; not counted: plan 3 is blocked"),
+        (troubles_of_etcd(replace(HEALTHY, members={"b:1": Unavailable("away")})), 2, "no endpoint answers: b:1: away"),
+        (troubles_of_etcd(replace(HEALTHY, cache=EMPTY_CACHE)), 3, "not current: cache cold"),
     ],
 )
-def test_exit_code_and_text(found: ClusterHealth, code: int, text: str) -> None:
-    assert check.describe_health(found, find_health_troubles(found, None, 0)) == (code, text)
-
-
-def test_a_lenient_warning_begins_with_its_cause() -> None:
-    found = replace(HEALTHY, plan_troubles=["plan 3 is blocked"], warnings=["an old release"])
-    troubles = tolerate(find_health_troubles(found, None, 0))
-    assert check.describe_health(found, troubles) == (1, "an old release; not counted: plan 3 is blocked")
+def test_exit_code_and_text(troubles, code: int, text: str) -> None:
+    assert check.describe_health(HEALTHY, troubles) == (code, text)
 
 
 def test_performance_data() -> None:

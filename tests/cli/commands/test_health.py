@@ -14,20 +14,21 @@ import pytest
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.consensus.etcd.client import EtcdStrategy
-from etcdmeta.errors import ClusterDestroyed, EtcdMetaError, InvalidInput, NotInitialised, Unavailable
+from etcdmeta.errors import ClusterDestroyed, EtcdMetaError, InvalidInput, Unavailable
 from etcdmeta.model.byte_sizes import parse_size
 from etcdmeta.model.entities import Liveness, Node
 from etcdmeta.model.outages import no_leader, timed_out
 from etcdmeta.model.times import format_time
 from etcdmeta.records import keys
 from etcdmeta.report.cluster_health import ClusterHealth, NodeCounts, count_nodes
-from etcdmeta.report.etcd_warnings import find_known_defects, find_member_warnings
-from etcdmeta.report.troubles import find_health_troubles
+from etcdmeta.report.etcd_troubles import find_cache_trouble, find_etcd_troubles, join_troubles
+from etcdmeta.report.etcd_warnings import find_known_defects
+from etcdmeta.report.shard_status import ShardFilter, describe_cache_problem, evaluate_shards
 from etcdmeta.report.verdicts import judge, list_reasons, list_steps, tolerate
 from etcdmeta.store import Freshness, MemberStatus
 from etcdmeta.testing.plugin import ClusterFactory
 from tests.cli.conftest import Cli
-from tests.report.snapshots import ClusterBuilder
+from tests.report.snapshots import NOW, SNAPSHOT_INFO, ClusterBuilder
 from tests.store.worlds import wait_until
 
 
@@ -61,8 +62,8 @@ CASES = [
     (answers(Member("a"), Member("b"), Member("c")), CURRENT, "ok", ""),
     (answers(Member("a"), Member("b"), unreachable="c"), CURRENT, "degraded", "c: connection refused"),
     (answers(unreachable="ab"), CURRENT, "unavailable", "no endpoint answers: a: connection refused; b"),
-    (answers(Member("a", leader=0), unreachable="b"), CURRENT, "unavailable", "etcd has no leader"),
-    ({"a": no_leader("a"), "b": Unavailable("refused")}, CURRENT, "unavailable", "etcd has no leader"),
+    (answers(Member("a", leader=0), unreachable="b"), CURRENT, "unavailable", "etcd has no majority"),
+    ({"a": no_leader("a"), "b": Unavailable("refused")}, CURRENT, "unavailable", "etcd has no majority"),
     ({"a": no_leader("a"), "b": Member("b", version="", leader=0)}, CURRENT, "degraded", "a has no leader"),
     (answers(Member("a", version="", leader=0, alarms=("NOSPACE",))), CURRENT, "unavailable", "etcd is full"),
     (answers(Member("a", leader=0), Member("b")), CURRENT, "degraded", "a has no leader"),
@@ -71,40 +72,45 @@ CASES = [
     (answers(Member("a", alarms=("CORRUPT",)), Member("b")), CURRENT, "unavailable", "(alarm CORRUPT)"),
     (answers(Member("a"), Member("b", revision=90_000)), CURRENT, "degraded", "b is 10000 revisions behind"),
     (answers(Member("a"), Member("b", revision=99_000)), CURRENT, "ok", ""),
-    (ONE, cache(FollowerState.STALE, 3.0, Unavailable("gone")), "degraded", "the local cache is stale: gone"),
-    (ONE, cache(FollowerState.STALE, 31.0), "unknown", "too old"),
+    (ONE, cache(FollowerState.STALE, 3.0, Unavailable("gone")), "unknown", "not current: gone"),
+    (ONE, cache(FollowerState.STALE, 31.0), "unknown", "not current: cache stale"),
     (
         ONE,
         cache(FollowerState.STALE, 3.0, ClusterDestroyed("the cluster record is gone")),
         "unavailable",
         "the cluster record is gone",
     ),
-    (ONE, cache(FollowerState.LIVE, 0.1, NotInitialised("none")), "ok", ""),
+    (ONE, cache(FollowerState.STALE, 3.0, no_leader("a")), "unavailable", "etcd has no majority"),
 ]
 AGENTS = (Member("a", leader=1, version="0.1.0", db_size=0), Member("b", leader=1))
 AGENT_CASES = [
     (answers(*AGENTS), "ok", ""),
     (answers(*AGENTS, unreachable="c"), "degraded", "c: connection refused"),
-    (answers(Member("a", leader=0), Member("b", leader=0)), "degraded", "no agent is connected to etcd"),
+    (answers(Member("a", leader=0), Member("b", leader=0)), "unknown", "no agent is connected to etcd"),
     (answers(Member("a", alarms=("etcd was restored",), relayed_alarms=())), "degraded", "a: etcd was restored"),
     (answers(Member("a", relayed_alarms=("NOSPACE",))), "unavailable", "etcd is full"),
 ]
 NODE_CASES = [
-    (NodeCounts(total=2, live=1), "ok", ""),
-    (NodeCounts(total=1), "ok", ""),
-    (NodeCounts(total=3, live=1, down=[2]), "degraded", "down: n2"),
-    (NodeCounts(total=2, down=[2]), "unavailable", "all nodes that report their liveness are down: n2"),
-    (NodeCounts(total=2, live=2, flapping=[4]), "degraded", "flapping: n4"),
-    (
-        NodeCounts(total=8, live=1, down=range(10, 17)),
-        "degraded",
-        "down: n10, n11, n12, n13, n14 and 2 more",
-    ),
+    ([True, None], "ok", ""),
+    ([None], "ok", ""),
+    ([True, False, None], "degraded", "node down: n2"),
+    ([None, False], "unavailable", "all nodes are down: n2"),
+    ([True, *[False] * 7], "degraded", "node down: n2, n3, n4, n5, n6 and 2 more"),
 ]
 
 
-def check_verdict(found: ClusterHealth, verdict: str, reason: str) -> None:
-    troubles = find_health_troubles(found, None, time.time_ns())
+def troubles_of_etcd(found: ClusterHealth, *, any_version=True):
+    problem = describe_cache_problem(found.cache)
+    of_cache = [find_cache_trouble(problem, found.cache.problem)] if problem else []
+    return join_troubles(find_etcd_troubles(found, any_version=any_version), of_cache)
+
+
+def find_member_warnings(members, *, are_agents=False, quota=2 << 30, any_version=False):
+    found = ClusterHealth(members, CURRENT, are_agents=are_agents)
+    return [trouble.words for trouble in find_etcd_troubles(found, quota, any_version=any_version)]
+
+
+def check_verdict(troubles, verdict: str, reason: str) -> None:
     actual, reasons = judge(troubles), list_reasons(troubles)
     assert str(actual) == verdict
     assert reason in "; ".join(reasons)
@@ -114,22 +120,20 @@ def check_verdict(found: ClusterHealth, verdict: str, reason: str) -> None:
 
 @pytest.mark.parametrize(("members", "freshness", "verdict", "reason"), CASES)
 def test_judge_members_and_cache(members: Any, freshness: Freshness, verdict: str, reason: str) -> None:
-    check_verdict(ClusterHealth(members, freshness), verdict, reason)
+    check_verdict(troubles_of_etcd(ClusterHealth(members, freshness)), verdict, reason)
 
 
 @pytest.mark.parametrize(("members", "verdict", "reason"), AGENT_CASES)
 def test_judge_agents(members: Any, verdict: str, reason: str) -> None:
-    check_verdict(ClusterHealth(members, CURRENT, are_agents=True), verdict, reason)
+    check_verdict(troubles_of_etcd(ClusterHealth(members, CURRENT, are_agents=True)), verdict, reason)
 
 
 @pytest.mark.parametrize(("nodes", "verdict", "reason"), NODE_CASES)
-def test_judge_nodes(nodes: NodeCounts, verdict: str, reason: str) -> None:
-    check_verdict(ClusterHealth(ONE, CURRENT, nodes), verdict, reason)
-
-
-def test_judge_unreadable_records() -> None:
-    reason = "2 records cannot be decoded; `etcdmeta shard status` lists them"
-    check_verdict(ClusterHealth(ONE, CURRENT, quarantined=2), "degraded", reason)
+def test_judge_nodes(nodes, verdict: str, reason: str) -> None:
+    cluster = ClusterBuilder()
+    for node_id, live in enumerate(nodes, start=1):
+        cluster.node(node_id, live=live)
+    check_verdict(evaluate_shards(cluster.snapshot(), SNAPSHOT_INFO, ShardFilter(), now=NOW).findings, verdict, reason)
 
 
 @pytest.mark.parametrize(
@@ -350,12 +354,11 @@ def test_used_up_timeout_does_not_wait(cli: Cli, command: tuple[str, ...], monke
     assert result.code == (2 if command == ("check",) else 11)
 
 
-def test_flapping_has_a_next_step_and_an_end(meta_store) -> None:
+def test_flapping_has_a_next_step_and_an_end() -> None:
     now, builder = int(time.time()) * 10**9, ClusterBuilder()
     builder.node(2)
     interruptions = tuple(now - seconds * 10**9 for seconds in (90, 60, 30, 0))
     builder.put(keys.liveness(2), Liveness(node_id=2, instance=1, since=now, interruptions=interruptions))
-    found = ClusterHealth(meta_store.members(), meta_store.freshness(), count_nodes(builder.snapshot(), now))
-    why, step = list_steps(find_health_troubles(found, builder.snapshot(), now))
+    why, step = list_steps(evaluate_shards(builder.snapshot(), SNAPSHOT_INFO, ShardFilter(), now=now).findings)
     assert f"clears at {format_time(now + 540 * 10**9)}" in why.remark
     assert step.command == "etcdmeta node show 2"
