@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from etcdmeta.report.advice import Advice
 from etcdmeta.report.cluster_health import ClusterHealth
 from etcdmeta.report.trouble_kinds import TroubleKind as Kind
 from etcdmeta.report.verdicts import Trouble
@@ -25,8 +24,8 @@ def find_member_troubles(found: ClusterHealth, quota: int, *, any_version: bool)
     for version in () if found.are_agents or any_version else versions:
         if defects := find_known_defects(version):
             endpoints = ", ".join(member.endpoint for member in found.reporting if member.version == version)
-            steps = [Advice(remark="Upgrade etcd, or accept its release with --any-version.")]
-            yield Trouble.of(Kind.ETCD_DEFECTS, version, endpoints, "; ".join([*defects, _UPGRADE_ADVICE]), steps=steps)
+            kind = Kind.ETCD_VULNERABLE if _OF_SECURITY.keys() >= set(defects) else Kind.ETCD_DEFECTS
+            yield Trouble.of(kind, version, endpoints, "; ".join([*defects, _UPGRADE_ADVICE]))
     if len(found.reporting) < len(found.answering) and not any_version:
         yield Trouble.of(Kind.UNCHECKED, "etcd's version, leader and size, which it shows only to its user root")
     if len(versions) > 1:
@@ -57,6 +56,11 @@ def _find_size_warning(member: MemberStatus, assumed_quota: int) -> str | None:
 
 # --- Known defects of etcd releases, from etcd's release notes
 
+_OF_SECURITY = {
+    "permissions can leak": [(3, 5, 33), (3, 6, 14), (3, 7, 1)],
+    "its libraries have known vulnerabilities": [(3, 5, 37), (3, 6, 18), (3, 7, 5)],
+}
+"""With only these, etcd still works correctly."""
 _FIXES_BY_DEFECT = {
     "can lose consistency": [(3, 5, 3)],
     "a watch can go back in time": [(3, 5, 8)],
@@ -64,8 +68,7 @@ _FIXES_BY_DEFECT = {
     "half of a transaction can be stored": [(3, 5, 17)],
     "a watch can miss a deletion": [(3, 5, 18)],
     "reads can be stale after a member was paused": [(3, 5, 28)],
-    "permissions can leak": [(3, 5, 33), (3, 6, 14), (3, 7, 1)],
-    "its libraries have known vulnerabilities": [(3, 5, 37), (3, 6, 18), (3, 7, 5)],
+    **_OF_SECURITY,
 }
 """The releases that fixed each defect. It affects the earlier releases of the same minor version."""
 

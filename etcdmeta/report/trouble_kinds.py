@@ -16,7 +16,7 @@ class Severity(StrEnum):
     CRITICAL = "critical"  # Data or metadata cannot be read or written.
     UNKNOWN = "unknown"  # Something could not be checked.
     WARNING = "warning"  # Something fails, or will if nobody acts.
-    INFO = "info"  # An operator has chosen it, or it ends by itself.
+    INFO = "info"  # Nothing fails.
 
 
 _CRITICAL, _UNKNOWN, _WARNING, _INFO = Severity
@@ -83,10 +83,11 @@ class TroubleKind(Enum):
     MOVES_STUCK = _WARNING, "{}"
     FILES_KEPT = _WARNING, "{}"
     ETCD_SPACE = _WARNING, "{}"
-    ETCD_DEFECTS = _WARNING, "etcd {} at {}: {}"
+    ETCD_DEFECTS = _WARNING, "etcd {} at {}: {}"  # Its release can lose data, or return wrong data.
     UNCHECKED = _UNKNOWN, "not checked: {}"
 
     JOB_PAUSED = _INFO, "the job {} {}"
+    ETCD_VULNERABLE = _INFO, "etcd {} at {}: {}"  # Its release only lacks security fixes.
     MOVES_WAIT = _INFO, "{}"
     NODE_SELECTOR = _INFO, "{}"
     UPGRADE = _INFO, "{}"

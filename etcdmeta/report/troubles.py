@@ -73,7 +73,7 @@ def _find_down_nodes(facts: Facts, nodes: NodeCounts) -> Iterator[Trouble]:
     def start() -> list[Advice]:
         return advise_on_down_nodes(facts.snapshot, rank_down_nodes(facts.statuses, down), facts.now)
 
-    if down and not nodes.live:
+    if down and len(nodes.down) == nodes.total:
         yield Trouble.of(Kind.ALL_NODES_DOWN, name_nodes(nodes.down), steps=start, node_ids=down)
     elif silent and not facts.filtered:
         yield Trouble.of(Kind.NODE_DOWN, name_nodes(silent), steps=start, node_ids=down)

@@ -94,7 +94,8 @@ NODE_CASES = [
     ([True, None], "ok", ""),
     ([None], "ok", ""),
     ([True, False, None], "degraded", "node down: n2"),
-    ([None, False], "unavailable", "all nodes are down: n2"),
+    ([None, False], "degraded", "node down: n2"),
+    ([False, False], "unavailable", "all nodes are down: n1, n2"),
     ([True, *[False] * 7], "degraded", "node down: n2, n3, n4, n5, n6 and 2 more"),
 ]
 
@@ -162,6 +163,21 @@ def test_judge_nodes(nodes, verdict: str, reason: str) -> None:
 )
 def test_known_defects_of_etcd_releases(version: str, count: int) -> None:
     assert len(find_known_defects(version)) == count
+
+
+@pytest.mark.parametrize(
+    ("version", "verdict", "count"),
+    [
+        ("3.4.23", "degraded", 1),
+        ("3.5.27", "degraded", 1),
+        ("3.5.28", "ok", 1),
+        ("3.6.17", "ok", 1),
+        ("3.7.5", "ok", 0),
+    ],
+)
+def test_a_release_of_etcd_counts_if_it_can_give_wrong_data(version, verdict, count) -> None:
+    troubles = find_etcd_troubles(ClusterHealth(answers(Member("a", version=version)), CURRENT))
+    assert (judge(troubles), len(troubles)) == (verdict, count)
 
 
 def test_warnings() -> None:
