@@ -16,7 +16,7 @@ def test_a_shard_loses_its_owners(cluster):
     assert str(report).startswith("ok; warning: not counted: 1 shard with a failed copy")
     store.fail_owner(2, second, "power cut", force=True)
     for lenient in (False, True):
-        assert str(admin.health(store, timeout=60, lenient=lenient)).startswith("degraded: 1 shard unavailable")
+        assert str(admin.health(store, timeout=60, lenient=lenient)).startswith("unavailable: 1 shard unavailable")
     view = admin.shard_status(store, admin.ShardFilter(states=["failed"]))
     assert [(status.shard_id, status.health) for status in view.statuses] == [(2, "unavailable")]
     assert "power cut" in json.dumps(admin.explain_shard(store, 2).to_dict())

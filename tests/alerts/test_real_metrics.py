@@ -138,7 +138,7 @@ def test_etcd_that_is_not_compacted(etcd_cluster_factory, monkeypatch):
         def warning_after(commits):
             for _ in range(commits):
                 store.label_node(1, {"at": str(store.latest().revision)})
-            return "".join(text for text in admin.health(store, timeout=60).warnings if "auto-compaction" in text)
+            return "".join(text for text in admin.health(store, timeout=60).reasons if "auto-compaction" in text)
 
         assert not warning_after(1)
         assert "never compacted" in warning_after(10)

@@ -52,7 +52,7 @@ def fill(store, change):
 
 
 def read_warnings(store):
-    return "\n".join(text for text in admin.health(store, timeout=60, quota=QUOTA).warnings if "MiB" in text)
+    return "\n".join(text for text in admin.health(store, timeout=60, quota=QUOTA).reasons if "MiB" in text)
 
 
 def report_member(store, monkeypatch, **fields):
@@ -99,7 +99,7 @@ def test_records_are_named_if_etcd_hides_its_size(store, monkeypatch):
     fill(store, lambda _: store.set_record("large", LARGE))
     report_member(store, monkeypatch, version="", db_size=0, db_size_in_use=None, quota=None)
     assert "'large' of the cluster" in read_warnings(store)
-    assert "record" not in str(admin.health(store, timeout=60).warnings), "the default quota has room"
+    assert "record" not in str(admin.health(store, timeout=60).reasons), "the default quota has room"
 
 
 @pytest.mark.long

@@ -255,7 +255,7 @@ def test_etcd_is_full(secure) -> None:
     site.check_row("etcd is full", node=1)
     through_agent = f"--endpoints agents://{site.store.snapshot().liveness(1).agent_address}"
     for flags in ("", through_agent):
-        for command, code in {"node ok-to-stop 1": 4, "health": 11, "check": 2, "shard status": 10}.items():
+        for command, code in {"node ok-to-stop 1": 4, "health": 11, "check": 2, "shard status": 11}.items():
             screen = site.run(f"etcdmeta {command} {flags}")
             assert (screen.code, "etcd is full" in screen.out) == (code, True), screen.out + screen.err
     (reason,) = admin.ok_to_stop(site.store, 1).reasons
@@ -274,7 +274,7 @@ def test_a_dead_node_does_not_catch_up(site: OperatedSite) -> None:
     assert "1 shard catching up" in site.run("etcdmeta health").out
     site.stop(2)
     summary = site.run("etcdmeta health -o json").json["summary"]
-    assert (summary["reasons"], summary["shardsCatchingUp"]) == (["down: n2"], 0)
+    assert (summary["reasons"], summary["shardsCatchingUp"]) == (["node down: n2", "1 shard degraded"], 0)
 
 
 @pytest.mark.long

@@ -104,7 +104,7 @@ def test_an_only_copy_is_neither_served_nor_verified_until_its_disk_is_back(clus
     for screen in ("health", "shard status", f"node show {node.id}", f"shard explain {shard.id}"):
         text = cluster.run(screen).text
         assert ("disk missing" in text, "Mount its disk again" in text) == (True, True), text
-    assert (cluster.run("health").code, cluster.run("shard status").code) == (10, 11)
+    assert (cluster.run("health").code, cluster.run("shard status").code) == (11, 11)
     assert cluster.store.read_consistent().disk_usage(node.id) is None
     assert disk.read_mount_point() == {}
 

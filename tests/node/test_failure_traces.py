@@ -158,11 +158,10 @@ def test_a_write_whose_caller_gives_up_counts_as_a_timeout(site):
 
 
 @pytest.mark.long
-def test_requests_without_an_owner_are_logged_and_are_critical_on_demand(rig, caplog):
+def test_requests_without_an_owner_are_logged_and_are_critical(rig, caplog):
     rig.start_nodes(2, routes=make_routes)
     shard = rig.create_shard(replicas=1, points=1)
     (owner,), (asker,) = shard.owners, shard.others
-    assert rig.run("check --critical-shards").code == rig.run("check").code
     owner.stop()
     asker.store.wait_for(lambda snapshot: not snapshot.is_live(owner.node_id))
     asker.request("POST", f"/write?db={shard.database}", "no point")
@@ -178,10 +177,10 @@ def test_requests_without_an_owner_are_logged_and_are_critical_on_demand(rig, ca
         end = wait_for_line(caplog, f"{operation} no longer fail", "none has succeeded since: 1 failed from 20")
         assert end.levelno == logging.WARNING
 
-    for options, code in {"": 1, "--lenient": 1, "--critical-shards": 2, "--critical-shards --lenient": 2}.items():
+    for options in ("", "--lenient"):
         answer = rig.run(f"check {options}")
-        assert (answer.code, "1 shard unavailable" in answer.text) == (code, True), answer.text
-    assert admin.health(rig.store, critical_shards=True).verdict is Health.UNAVAILABLE
+        assert (answer.code, "1 shard unavailable" in answer.text) == (2, True), answer.text
+    assert admin.health(rig.store).verdict is Health.UNAVAILABLE
 
 
 def test_a_failing_check_floods_no_log_and_a_stop_logs_the_count(etcd_cluster, etcd_prefix, tmp_path, caplog):

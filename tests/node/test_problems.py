@@ -116,15 +116,15 @@ def test_a_name_that_only_its_own_machine_knows(rig, names, leads_to):
 
     with repeating(rig, lambda: asker.write(shard.database, make_points(1), timeout=0.1)):
         failing = f"writes keep failing on n{asker.node_id} (database {shard.database})"
-        wait_for_screen(rig, "health", 10, "DEGRADED", cause, failing, "either end may be at fault")
-        wait_for_screen(rig, "shard status", 10, cause, failing, "--host")
+        wait_for_screen(rig, "health", 11, "UNAVAILABLE", cause, failing, "either end may be at fault")
+        wait_for_screen(rig, "shard status", 11, cause, failing, "--host")
         wait_for_screen(rig, "health --lenient", 0, f"not counted: {cause}")
         assert "nothing to do" not in wait_for_screen(rig, f"shard explain {shard.id}", 0, cause, "--host")
         for node in (asker, owner):
             wait_for_screen(rig, f"node show {node.node_id}", 0, cause, "--host")
 
     wait_for_problems(rig, "unreachable")  # It needs no client to stay, but is only a warning then.
-    wait_for_screen(rig, "health", 0, cause)
+    wait_for_screen(rig, "health", 10, cause)
     names.clear()
     wait_for_problems(rig)
 
@@ -144,7 +144,7 @@ def test_clients_that_give_up_waiting_for_a_silent_node(rig, names):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         names[owner.config.host] = f"127.0.0.1:{silent.getsockname()[1]}"
         with repeating(rig, ask_impatiently):
-            wait_for_screen(rig, "health", 10, "it is silent", "clients give up waiting", "reads keep failing")
+            wait_for_screen(rig, "health", 11, "it is silent", "clients give up waiting", "reads keep failing")
 
 
 @pytest.mark.long
@@ -170,7 +170,7 @@ def test_reads_keep_failing_although_all_owners_are_active(rig):
     node.storage.fail("scan", KeyError("s3cret"))
     with repeating(rig, lambda: list(node.read(shard.database))):
         screen = wait_for_screen(
-            rig, "health", 10, "reads keep failing on n1", "the storage failed in scan", "KeyError"
+            rig, "health", 11, "reads keep failing on n1", "the storage failed in scan", "KeyError"
         )
         assert "s3cret" not in screen
         wait_for_screen(rig, "node list", 0, "live (problem)")
@@ -204,7 +204,7 @@ def test_a_callers_mistakes_and_deliberate_refusals_do_not_count(rig, monkeypatc
                 node.write(database, make_points(points))
 
     with repeating(rig, write_to_each):
-        screen = wait_for_screen(rig, "health", 10, f"(database {failing}): check_write has raised Unavailable")
+        screen = wait_for_screen(rig, "health", 11, f"(database {failing}): check_write has raised Unavailable")
     assert "s3cret" not in screen
 
 
@@ -237,7 +237,7 @@ def test_a_check_that_hangs_for_one_database_spares_the_others(rig, caplog):
         asyncio.run(flood())
         with repeating(rig, lambda: node.write(hanging, make_points(1), timeout=0.1)):
             cause = f"check_write hangs on n1 (database {hanging})"
-            wait_for_screen(rig, "health", 10, cause, "give that a timeout")
+            wait_for_screen(rig, "health", 11, cause, "give that a timeout")
             node.write(other, make_points(1), timeout=TIMEOUT)
             assert count_threads_of_checks() < 128
             assert cause in caplog.messages
@@ -256,17 +256,17 @@ def test_no_agent_runs_the_services(rig, tmp_path):
     with Agent(replace(config, data_dir=tmp_path / "db-1", host="db-1:8088"), times=AgentTimes(**SOON)):
         warning = "no agent runs these services, so old data is not deleted: retention, ledger"
         for command in ("health", "shard status", "node show 1"):
-            wait_for_screen(rig, command, 0, warning, "--services all")
-        assert rig.run("check --any-version").code == 0
+            wait_for_screen(rig, command, 0 if "node" in command else 10, warning, "--services all")
+        assert rig.run("check").code == 1
         assert "precreation" not in rig.run("health").text
         rig.store.create_database("sized", shard_size="1GiB")
-        wait_for_screen(rig, "health", 0, "shard size of their policy: no agent runs the service precreation")
+        wait_for_screen(rig, "health", 10, "shard size of their policy: no agent runs the service precreation")
         assert "tiering" not in rig.run("health").text
         rig.store.create_database("tiered", move_after="7d", move_to="disk=hdd")
-        wait_for_screen(rig, "health", 0, "old shards do not move: no agent runs the service tiering")
-        assert rig.run("check --any-version").code == 0
+        wait_for_screen(rig, "health", 10, "old shards do not move: no agent runs the service tiering")
+        assert rig.run("check").code == 1
         with Agent(replace(config, services=("tiering",))):
-            wait_for_screen(rig, "health", 0, "old shards do not move: no agent runs the service plans")
+            wait_for_screen(rig, "health", 10, "old shards do not move: no agent runs the service plans")
         with Agent(replace(config, services=("all",))):  # It has no node, and so no liveness record.
             rig.wait_for(lambda snapshot: not snapshot.liveness(1).problems)
 
@@ -299,8 +299,8 @@ def test_versions_that_are_ahead_are_reported_also_after_a_restart(rig):
     problem = wait_for_problems(rig, "versions-ahead")["versions-ahead"]
     assert 0 < problem.until - version <= MINUTE
     warning = f"versions of points are ahead until {format_time(problem.until)} (database {database})"
-    wait_for_screen(rig, "health", 0, warning, f"etcdmeta group truncate {database} --at now")
-    assert rig.run("check --any-version").code == 0
+    wait_for_screen(rig, "health", 10, warning, f"etcdmeta group truncate {database} --at now")
+    assert rig.run("check").code == 1
     with all_clocks_ahead():
         wait_for_problems(rig)
     wait_for_problems(rig, "versions-ahead")
@@ -321,7 +321,7 @@ def test_a_deletion_warns_that_it_refuses_new_points_and_its_way_around_works(ri
         write_new_point(node, database)
     assert isinstance(refusal.value.__cause__, ConcurrentDeletion)
     with repeating(rig, lambda: write_new_point(node, database)):
-        wait_for_screen(rig, "health", 10, "writes keep failing", format_time(version))
+        wait_for_screen(rig, "health", 11, "writes keep failing", format_time(version))
     (command,) = re.findall("`etcdmeta (.*)`", result.warning)
     rig.do(f"{command} --yes")
     node.store.read_consistent()

@@ -119,7 +119,7 @@ def test_the_screens_name_certificates_until_the_files_are_renewed(rig, tmp_path
     write(folder, authority.server(expired=True), authority.pem)
     with pytest.raises(NotAcknowledged, match=HANGS_UP):
         asker.write(shard.database, make_points(1), timeout=1)
-    wait_for_screen(rig, "health", 0, HANGS_UP, "--tls-client-ca", f"n{asker.node_id} cannot reach n{owner.node_id}")
+    wait_for_screen(rig, "health", 10, HANGS_UP, "--tls-client-ca", f"n{asker.node_id} cannot reach n{owner.node_id}")
 
     write(folder, authority.server(), authority.pem)
     wait_for_problems(rig)

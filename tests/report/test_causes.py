@@ -169,13 +169,14 @@ def with_one_shard(**fields):
 @pytest.mark.parametrize(
     ("cluster", "options", "verdict"),
     [
-        (without_shards(False, False), {}, "all down"),
+        (without_shards(False, False), {}, "unavailable"),
         (with_one_shard(), {}, "unavailable"),
-        (with_one_shard(), {"copying": True}, "all down"),
-        (with_one_shard(deleted_at=NOW), {"deleted": True}, "all down"),
+        (with_one_shard(), {"copying": True}, "unavailable"),
+        (with_one_shard(deleted_at=NOW), {"deleted": True}, "unavailable"),
         (without_shards(False, False), {"max_age": 0}, "unknown"),
-        (without_shards(False, True), {}, "ok"),
-        (without_shards(False, None), {}, "ok"),
+        (without_shards(False, True), {}, "degraded"),
+        (without_shards(False, True), {"copying": True}, "ok"),
+        (without_shards(False, None), {}, "degraded"),
         (change_node(without_shards(False), 1, joined_at=NOW), {}, "ok"),
         (without_shards(), {}, "ok"),
     ],
@@ -184,8 +185,8 @@ def test_the_verdict_while_nodes_are_down(cluster, options, verdict):
     view = view_of(cluster, **options)
     screen = "\n".join(status_screen(view, RenderOptions()))
     assert screen.startswith(verdict.upper())
-    assert view.summary.verdict == verdict.replace("all down", "ok"), "the exit code is that of the releases"
-    assert ("start its agent" in screen) == (verdict in {"unavailable", "all down"})
+    assert view.summary.verdict == verdict
+    assert ("start its agent" in screen) == (verdict in {"unavailable", "degraded"})
 
 
 # --- Why files stay

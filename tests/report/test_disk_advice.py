@@ -9,6 +9,7 @@ from etcdmeta.records import keys
 from etcdmeta.report.disk_advice import find_rebalance_warnings
 from etcdmeta.report.shard_json import make_status_listing
 from etcdmeta.report.shard_status import ShardFilter, evaluate_shards
+from etcdmeta.report.trouble_kinds import TroubleKind
 from etcdmeta.report.verdicts import judge, list_reasons, list_steps, tolerate
 from tests.report.disk_snapshots import GIB, POLICY, cluster_with, fill, weigh
 from tests.report.plan_snapshots import plan_record, put_plan
@@ -44,7 +45,8 @@ def on_every_node():
 
 
 def troubles_of(cluster):
-    return evaluate_shards(cluster.snapshot(), SNAPSHOT_INFO, ShardFilter(), now=NOW).findings
+    found = evaluate_shards(cluster.snapshot(), SNAPSHOT_INFO, ShardFilter(), now=NOW).findings
+    return [trouble for trouble in found if trouble.kind in (TroubleKind.STORAGE, TroubleKind.DISK_NEARLY_FULL)]
 
 
 def assess(cluster):

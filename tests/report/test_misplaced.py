@@ -76,7 +76,7 @@ def test_while_the_matching_node_of_another_zone_is_down_health_warns_and_no_reb
     cluster.add_shards([1, 2])
     assert (list_commands(cluster), warn_of_node_selectors(cluster.snapshot)) == (["etcdmeta plan rebalance"], [])
     stop(cluster, 3)
-    assert list_commands(cluster) == []
+    assert list_commands(cluster) == ["", "etcdmeta node show 3"]
     (warning,) = warn_of_node_selectors(cluster.snapshot)
     assert warning.startswith("all live nodes that match disk=ssd are in zone a")
 

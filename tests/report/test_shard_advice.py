@@ -19,6 +19,8 @@ from etcdmeta.report.node_advice import advise_on_lost_node
 from etcdmeta.report.shard_advice import advise_on_shard
 from etcdmeta.report.shard_explain import ShardHistory, explain_shard
 from etcdmeta.report.shard_status import ShardFilter, check_no_plan_adds_owner, evaluate_current_shards, evaluate_shards
+from etcdmeta.report.trouble_kinds import TroubleKind
+from etcdmeta.report.verdicts import Trouble
 from tests.report.snapshots import DAY, NOW, SNAPSHOT_INFO, ClusterBuilder, owner
 
 
@@ -216,8 +218,8 @@ def test_known_outage_is_named_before_the_cache_has_an_error(meta_store, monkeyp
     meta_store.add_node("db-1:8088")
     snapshot, waiting = meta_store.snapshot(), replace(meta_store.freshness(), state=FollowerState.SYNCING)
     monkeypatch.setattr(type(meta_store), "freshness", lambda _: waiting)
-    view = evaluate_current_shards(meta_store, snapshot, ShardFilter(), outage="etcd has no majority")
-    assert (view.summary.verdict, view.problem) == ("unknown", "etcd has no majority")
+    view = evaluate_current_shards(meta_store, snapshot, ShardFilter(), outage=Trouble.of(TroubleKind.NO_MAJORITY))
+    assert (view.summary.verdict, view.problem) == ("unavailable", "etcd has no majority")
 
 
 def ways_out_for_node_2(cluster: ClusterBuilder) -> list[str]:

@@ -40,6 +40,11 @@ def test_json_matches_the_schema() -> None:
     assert document["generation"] == 1284
     assert document["summary"] == {
         "verdict": "unavailable",
+        "troubles": [
+            {"kind": "shards-unavailable", "severity": "critical", "text": "1 shard unavailable"},
+            {"kind": "node-down", "severity": "warning", "text": "node down: n3"},
+            {"kind": "too-few-copies", "severity": "warning", "text": "1 shard with too few copies"},
+        ],
         "shards": 12,
         "byHealth": {"ok": 10, "surplus": 0, "orphan": 0, "degraded": 1, "unknown": 0, "unavailable": 1},
         "deleted": 0,

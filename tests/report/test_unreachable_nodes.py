@@ -178,9 +178,9 @@ def test_its_owners_have_a_mark_of_their_own():
     assert [each.condition for each in status.owners] == ["active", "unreachable"]
 
 
-def test_a_single_report_changes_no_health():
+def test_a_single_report_changes_the_health_of_no_shard():
     view = view_of(report(gated(owner(1), owner(2)), 1, 2))
-    assert (view.summary.verdict, view.statuses[0].ready) == ("ok", 2)
+    assert (view.summary.verdict, view.statuses[0].health, view.statuses[0].ready) == ("degraded", "ok", 2)
 
 
 def test_the_advice_begins_with_the_network_and_gives_no_data_up():
@@ -308,7 +308,7 @@ def test_no_new_group_is_advised_for_its_sake():
     cluster = block(gated(owner(1)), 4)
     cluster.policy("db", "single", replicas=1)
     cluster.group(2, ("db", "single"), NOW, {2: [owner(1)]})
-    assert [idle.node_ids for idle in find_idle_nodes(cluster.snapshot(), NOW)] == [(2, 3)]
+    assert [idle.node_ids for idle in find_idle_nodes(cluster.snapshot(), NOW, least_size=0)] == [(2, 3)]
 
 
 @pytest.mark.parametrize("has_copied", [False, True])

@@ -47,4 +47,5 @@ class JobRig(NodeRig):
 
     def health_warnings(self):
         """Those about jobs."""
-        return [text for text in admin.health(self.store, timeout=TIMEOUT).warnings if "job" in text]
+        report = admin.health(self.store, timeout=TIMEOUT)
+        return [text for text in (*report.reasons, *report.warnings) if "job" in text]

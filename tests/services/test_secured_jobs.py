@@ -107,6 +107,7 @@ def test_a_reader_without_the_permissions_for_jobs_is_told_so(site, config, tmp_
         site.etcd.etcdctl("user", "revoke-role", OPERATOR, "etcdmeta-prod-writer")
         with site.open_store() as store:
             report = admin.health(store, timeout=SECONDS)
-            assert any("the runs of jobs were not checked: this user may not" in text for text in report.warnings)
+            assert report.verdict == "unknown"
+            assert any("not checked: the runs of jobs, which this user may not" in text for text in report.reasons)
             with pytest.raises(PermissionDenied):
                 admin.list_jobs(store)

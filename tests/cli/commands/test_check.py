@@ -138,7 +138,7 @@ def test_invalid_command_line_is_unknown_not_critical(arguments: tuple[str, ...]
 
 def test_healthy_cluster(etcd_cli: Cli) -> None:
     result = etcd_cli("check", "--any-version", "-o", "json")
-    assert parse_status_line(result)[0] == "WARNING"
+    assert parse_status_line(result)[0] == "CRITICAL"
     assert "there is no cluster named" in result.out
     for words in (("health",), ("shard", "status"), ("db", "create", "x")):
         lost = etcd_cli(*words)

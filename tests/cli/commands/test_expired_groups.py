@@ -37,8 +37,8 @@ def live_groups(store: MetaStore, database: str) -> int:
 def test_health_warns_and_delete_removes_expired_groups(etcd_cli: Cli, etcd_store: MetaStore) -> None:
     create_groups(etcd_store, {"a": 36, "b": 3})
     health = etcd_cli("health", "-o", "json")
-    assert health.code == 0  # only a warning: all data is still served
-    (warning,) = [text for text in health.json["warnings"] if "retention" in text]
+    assert health.code == 10
+    (warning,) = [text for text in health.json["summary"]["reasons"] if "retention" in text]
     assert warning.startswith("retention has not deleted 37 expired shard groups yet, because one pass deletes at most")
     assert "`etcdmeta group delete --expired`" in warning
     assert etcd_cli("group", "delete").code == 2
@@ -58,7 +58,7 @@ def test_health_warns_and_delete_removes_expired_groups(etcd_cli: Cli, etcd_stor
     assert all(item["deletedAt"] for item in result.items)
     assert [live_groups(etcd_store, name) for name in "ab"] == [1, 1]
     assert "nothing changed" in etcd_cli("group", "delete", "--expired", "--yes").out
-    assert not any("retention" in text for text in etcd_cli("health", "-o", "json").json["warnings"])
+    assert not any("retention" in text for text in etcd_cli("health", "-o", "json").json["summary"]["reasons"])
 
 
 def test_clock_of_one_machine_is_not_trusted(

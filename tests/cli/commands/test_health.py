@@ -312,25 +312,17 @@ def test_a_lenient_verdict_shows_three_replicas_on_two_nodes_without_counting_th
         assert result.code == 0
         assert "not counted: 1 shard with more replicas than there are nodes" in result.out + result.messages
     assert "etcdmeta shard status" in etcd_cli(*health, "--lenient").out
-    assert etcd_cli("cluster", "read-only", "on", "--yes").code == 0
-    assert etcd_cli(*check, "--lenient").code == 1, "a warning still counts"
-
-
-def test_missing_cluster_is_a_warning(etcd_cli: Cli) -> None:
-    result = etcd_cli("health")
-    assert result.code == 0
-    assert "there is no cluster" in result.err
 
 
 @pytest.mark.long
 def test_read_only_cluster_is_reported(etcd_cli: Cli) -> None:
     """A read-only cluster looks healthy, but nothing can be repaired."""
     assert etcd_cli("cluster", "init").code == 0
-    assert "read-only" not in etcd_cli("health").err + etcd_cli("shard", "status").out
+    assert "read-only" not in etcd_cli("health").out + etcd_cli("shard", "status").out
     assert etcd_cli("cluster", "read-only", "on", "--yes").code == 0
-    assert "the cluster is read-only" in etcd_cli("health").err
+    assert "the cluster is read-only" in etcd_cli("health").out
     assert "read-only" in etcd_cli("check").out
-    assert " · read-only" in etcd_cli("shard", "status").out
+    assert "the cluster is read-only" in etcd_cli("shard", "status").out
     refused = etcd_cli("db", "create", "metrics", "--dry-run")
     assert (refused.code, "cluster read-only off" in refused.err) == (4, True)
     assert etcd_cli("cluster", "read-only", "off", "--yes", "--dry-run").code == 0

@@ -7,14 +7,15 @@ import time
 import pytest
 
 from etcdmeta.model.entities import ClusterRecord, DiskUsage, Liveness, StorageProblem
+from etcdmeta.model.shard_growth import LargestShard
 from etcdmeta.records import keys
-from etcdmeta.report.idle_nodes import find_idle_nodes
+from etcdmeta.report.idle_nodes import LEAST_SHARD_SIZE, find_idle_nodes
 from tests.report.snapshots import DAY, NOW, WEEK, ClusterBuilder, owner
 from tests.rigs.nodes import NodeRig, make_points
 from tests.rigs.waiting import TIMEOUT
 
 
-def test_the_screens_name_a_command_that_spreads_the_writes(etcd_cluster, etcd_prefix, etcd_cli, tmp_path):
+def test_the_screens_name_a_command_that_spreads_the_writes(etcd_cluster, etcd_prefix, etcd_cli, tmp_path, monkeypatch):
     with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path) as rig:
         [first] = rig.start_nodes(1)
         rig.store.create_database("-my db", replicas=1)
@@ -27,10 +28,14 @@ def test_the_screens_name_a_command_that_spreads_the_writes(etcd_cluster, etcd_p
             return {owner.node_id for shard in group.shards for owner in shard.owners}
 
         assert write() == write(later=WEEK) == {1}
-        screens = ("health --any-version", "check --any-version", "shard status", "node list")
         rig.start_nodes(1)  # One after the other, so that no id is skipped.
         rig.start_nodes(1)
-        for screen in screens:
+        for screen in ("health", "check", "shard status", "node list"):
+            assert "truncate" not in rig.do(screen), "two points are no load"
+
+        large = LargestShard(shard_id=1, size=LEAST_SHARD_SIZE, shard_count=1)
+        monkeypatch.setattr("etcdmeta.report.idle_nodes.find_largest_shard", lambda *_: large)
+        for screen in ("shard status", "node list"):
             answer = rig.run(screen)
             assert answer.code == 0, answer.text
             assert "n2, n3 get no writes" in answer.text.replace("# ", ""), screen
@@ -40,7 +45,8 @@ def test_the_screens_name_a_command_that_spreads_the_writes(etcd_cluster, etcd_p
         assert etcd_cli(*shlex.split(command), stdin="y\n", terminal=True).code == 0
         first.store.read_consistent()
         assert write() == write(later=WEEK) == {1, 2, 3}
-        assert "group truncate" not in rig.run("health").text
+        assert "group truncate" not in rig.do("shard status")
+        monkeypatch.undo()
 
         rig.store.drop_database("-my db")
         rig.store.create_database("one shard", replicas=3)
@@ -64,7 +70,7 @@ def make_cluster(owners, replicas, shards_per_group=0, nodes=7):
 
 
 def find_idle(cluster):
-    return [found.node_ids for found in find_idle_nodes(cluster.snapshot(), NOW)]
+    return [found.node_ids for found in find_idle_nodes(cluster.snapshot(), NOW, least_size=0)]
 
 
 @pytest.mark.parametrize(
