@@ -15,7 +15,7 @@ from etcdmeta.store import MetaStore
 
 PATIENCE_SECONDS = 60.0
 """How long an answer is awaited, and for how long it counts."""
-_RETRY_SECONDS = 5.0
+RETRY_SECONDS = 5.0
 """The pause before a node is asked again that could not look at its files."""
 
 _CANNOT_CHECK = "the database cannot push its rows, or has not opted in"
@@ -99,4 +99,4 @@ class FileChecks:
 def _is_outdated(request: _Request, *, has_problem: bool) -> bool:
     if request.answered_at is None:
         return False
-    return time.monotonic() - request.answered_at > (_RETRY_SECONDS if has_problem else PATIENCE_SECONDS)
+    return time.monotonic() - request.answered_at > (RETRY_SECONDS if has_problem else PATIENCE_SECONDS)

@@ -9,6 +9,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from etcdmeta.admin.file_checks import FileChecks
+from etcdmeta.admin.operator import AgentTls
+from etcdmeta.admin.signs_of_life import SignsOfLife
 from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.commands.node_maintenance import EndMaintenance, StartMaintenance
 from etcdmeta.errors import InvalidInput, Unavailable, WaitTimedOut
@@ -36,12 +38,15 @@ def ok_to_stop(
     wait: bool = False,
     timeout: float | None = None,
     on_wait: OnWait | None = None,
+    tls: AgentTls | None = None,
 ) -> StopCheck:
     """Whether each shard of these nodes keeps ``min_copies`` complete serving copies if they all stop now.
 
     It asks etcd, so an old cache never says yes, and neither does a full etcd. Before a yes, the other owners check
-    their files; one that does not answer within a minute, or within ``timeout``, does not count. Those that cannot be
-    asked do count, and the answer names them in ``unchecked_nodes``. It reserves nothing.
+    their files. One that cannot do that is named in ``unchecked_nodes``, and its agent must show that it still runs:
+    at once if this process reaches its port, with ``tls`` if needed, and otherwise by outliving its lease. An owner
+    that stays silent for a minute, or until ``timeout``, does not count. One without an agent does. The call reserves
+    nothing.
 
     With ``wait`` it returns only a yes, and waits for that without a limit unless there is a ``timeout``.
     Raises `NodeNotFound`, `InvalidInput`, `Unavailable`, `WaitTimedOut`.
@@ -49,14 +54,16 @@ def ok_to_stop(
     if min_copies < 1:
         raise InvalidInput(f"invalid number of copies: {min_copies}", value=min_copies, rule="it is at least 1")
 
-    inquiry = _StopInquiry(store, nodes, min_copies, timeout)
+    inquiry = _StopInquiry(store, nodes, min_copies, timeout, tls or AgentTls())
     return inquiry.wait_for_yes(on_wait) if wait else inquiry.answer_once()
 
 
 class _StopInquiry:
     """One call of `ok_to_stop`."""
 
-    def __init__(self, store: MetaStore, nodes: Sequence[int | str], min_copies: int, timeout: float | None) -> None:
+    def __init__(
+        self, store: MetaStore, nodes: Sequence[int | str], min_copies: int, timeout: float | None, tls: AgentTls
+    ) -> None:
         check_optional_seconds(timeout)
         self._store = store
         self._nodes = nodes
@@ -64,6 +71,7 @@ class _StopInquiry:
         self._timeout = timeout
         self._deadline = math.inf if timeout is None else time.monotonic() + timeout
         self._checks = FileChecks(store, lambda: None if timeout is None else _left(self._deadline))
+        self._signs = SignsOfLife(store, tls, lambda: _left(self._deadline))
 
     def answer_once(self) -> StopCheck:
         read_deadline = self._store.internal.deadline(self._timeout)
@@ -84,7 +92,7 @@ class _StopInquiry:
             verdict = self._judge(snapshot, alarms)
             answers.append(verdict.answer)
             if verdict.awaited_ids:
-                return f"n{verdict.awaited_ids[0]} has not checked its files yet"
+                return f"n{verdict.awaited_ids[0]} has not answered yet"
             return "" if verdict.answer else str(verdict.answer)
 
         wait_until_nothing_is_missing(self._store, find_missing, self._timeout, on_wait)
@@ -96,7 +104,9 @@ class _StopInquiry:
         def check_files(partner_ids: set[int]) -> FileFindings:
             nonlocal files
             files = self._checks.collect(snapshot, partner_ids)
-            return files
+            silent = self._signs.find_silent(snapshot, files.unasked)
+            unasked = {node_id: reason for node_id, reason in files.unasked.items() if node_id not in silent}
+            return FileFindings(files.silent | silent, files.problems, unasked)
 
         node_ids, now = find_node_ids(snapshot, self._nodes), time.time_ns()
         answer = check_stop(
@@ -104,13 +114,15 @@ class _StopInquiry:
         )
         if files is None:
             self._checks.forget()  # the metadata says no, and much can happen to the files until that changes
+            self._signs.forget()
             return _Verdict(answer, awaited_ids=[])
         is_proven = answer.ok and not answer.unchecked_nodes
-        return _Verdict(answer, awaited_ids=[] if is_proven else self._checks.find_awaited(files.silent))
+        awaited_ids = [] if is_proven else self._checks.find_awaited(files.silent)
+        return _Verdict(answer, awaited_ids if answer.ok else awaited_ids + self._signs.find_awaited())
 
 
 class _Verdict(NamedTuple):
-    """``awaited_ids``: the nodes that are still checking their files, and may improve the answer."""
+    """``awaited_ids``: the nodes that have not answered yet, and may improve the answer."""
 
     answer: StopCheck
     awaited_ids: list[int]

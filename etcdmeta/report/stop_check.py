@@ -30,7 +30,7 @@ class FileFindings(NamedTuple):
     """The nodes whose files nobody has just seen, by id.
 
     - ``silent``: they have not answered. ``problems``: why they could not look. The copies of both do not count.
-    - ``unasked``: why they cannot be asked. Their copies count, as they did before nodes could check their files.
+    - ``unasked``: why they cannot be asked to look. Their copies count.
     """
 
     silent: set[int]
@@ -240,7 +240,7 @@ def _describe_partner(owner: OwnerDetails, reports: Reporters) -> str:
 
 def _describe_doubtful_files(files: FileFindings, needed_ids: set[int]) -> Iterator[str]:
     if silent := needed_ids & files.silent:
-        yield f"no answer from {name_nodes(silent)} to the check of its files; see `etcdmeta node show {min(silent)}`"
+        yield f"no answer from {name_nodes(silent)}; try --wait, or see `etcdmeta node show {min(silent)}`"
     for node_id in sorted(needed_ids.intersection(files.problems))[:_MAX_CAUSES]:
         problem = quote_text(files.problems[node_id])
         yield f"n{node_id} cannot check its files: {problem}; see `etcdmeta node show {node_id}`"
@@ -255,7 +255,7 @@ def _describe_unchecked_files(files: FileFindings, unchecked_ids: set[int]) -> I
 def _find_warnings(snapshot: Snapshot, owned: ShardStatuses, node_ids: Collection[int], now: int) -> Iterator[str]:
     partners = {owner.node_id for status, _ in owned.counted() for owner in _others(status, node_ids) if owner.serves}
     if unreported := [node_id for node_id in partners if snapshot.is_live(node_id) is None]:
-        yield f"liveness is not reported by {name_nodes(unreported)}: check yourself that the database runs there"
+        yield f"no agent can be asked on {name_nodes(unreported)}, so it is unknown whether the database runs there"
     if unchecked := [each.node_id for each in map(snapshot.liveness, partners) if each and each.database_unchecked]:
         yield TroubleKind.NO_DATABASE_CHECK.wording.format(name_nodes(unchecked))
     if planned := [node_id for node_id in partners if snapshot.node(node_id).is_in_maintenance(now)]:

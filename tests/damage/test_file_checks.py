@@ -133,7 +133,7 @@ def test_a_silent_node_does_not_count_and_delays_no_yes_that_can_do_without_it(s
     start(site, 3, hang)
     assert admin.ok_to_stop(site.store, 1)
     assert "no answer from n3" in str(admin.ok_to_stop(site.store, 1, min_copies=2, timeout=1))
-    with pytest.raises(WaitTimedOut, match="n3 has not checked its files"):
+    with pytest.raises(WaitTimedOut, match="n3 has not answered yet"):
         admin.ok_to_stop(site.store, 1, 2, wait=True, timeout=1)
 
 

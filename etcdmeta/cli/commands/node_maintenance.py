@@ -13,6 +13,7 @@ from etcdmeta.cli.commands.node import app
 from etcdmeta.cli.runtime.app import DRY_RUN, subcommand
 from etcdmeta.cli.runtime.execute import execute
 from etcdmeta.cli.runtime.exit_codes import REFUSED
+from etcdmeta.cli.runtime.operator import agent_tls
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.node_maintenance import EndMaintenance, StartMaintenance
 from etcdmeta.model.durations import parse_typed_duration
@@ -34,7 +35,13 @@ def ok_to_stop(
     store = session.store(wait=not wait)  # The wait also outlasts an etcd that is away at its start.
     with _show_wait(session) as show:
         answer = maintenance.ok_to_stop(
-            store, *nodes, min_copies=min_copies, wait=wait, timeout=session.remaining_seconds(), on_wait=show
+            store,
+            *nodes,
+            min_copies=min_copies,
+            wait=wait,
+            timeout=session.remaining_seconds(),
+            on_wait=show,
+            tls=agent_tls(session),
         )
     for warning in answer.warnings:
         session.note(warning, level="warning")
