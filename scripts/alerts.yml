@@ -594,6 +594,15 @@ groups:
         annotations:
           summary: "no agent has current metadata: etcd has no majority, or cannot be reached"
           description: "Nothing can be changed, and the health of shards is unknown. See `etcdmeta health`; if etcd is well, `etcdmeta agent status` shows what keeps the agents from it."
+      # A member that some agent reaches is not at fault.
+      - alert: EtcdmetaEtcdMemberDown
+        expr: max by (job, endpoint) (etcdmeta_etcd_member_up) == 0 unless on (job) job:etcdmeta_unsettled
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the member of etcd at {{ $labels.endpoint }} is down, or has no leader"
+          description: "etcd stops when it loses its majority. `etcdmeta health` shows the cause and the next step."
       - alert: EtcdmetaEtcdNotCompacted
         expr: >-
           max by (job) (etcdmeta_etcd_kept_revisions > 1000000

@@ -10,6 +10,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 
 from etcdmeta.agent.etcd_usage import EtcdUsage
 from etcdmeta.agent.metric_families import counter, gauge
+from etcdmeta.errors import Unavailable
 from etcdmeta.model.clocks import find_clock_offsets
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.disks import level_of
@@ -26,6 +27,7 @@ from etcdmeta.report.shard_checks import count_blocked_hand_overs, count_repaire
 from etcdmeta.report.shard_overview import OWNER_SYMBOLS
 from etcdmeta.report.shard_status import StatusView
 from etcdmeta.report.shard_troubles import count_down_nodes, count_shard_troubles
+from etcdmeta.store import MemberStatus
 
 MAX_LABELLED_POLICIES = 100
 """The most series of each metric with the label ``policy_id``."""
@@ -170,7 +172,7 @@ def _count_watermarks(snapshot: Snapshot) -> dict[str, int]:
 
 def etcd_metrics(usage: EtcdUsage) -> Iterator[Metric]:
     """What is unknown has no sample."""
-    member, kept = usage
+    member, kept, members = usage
     shown = member if member and member.version else None  # A member that hides its status still names its alarms.
     text = "Revisions that etcd has not compacted."
     yield gauge("etcd_kept_revisions", text, len(kept) if kept else None)
@@ -179,6 +181,13 @@ def etcd_metrics(usage: EtcdUsage) -> Iterator[Metric]:
     yield gauge("etcd_size_bytes", text, shown.db_size if shown else None)
     yield gauge("etcd_quota_bytes", "Its quota; it can be unknown before etcd 3.6.", shown.quota if shown else None)
     yield gauge("etcd_alarms", "The alarms of etcd, such as NOSPACE.", len(member.alarms) if member else None)
+    text = "1: the member of etcd answers this agent, and has a leader."
+    yield gauge("etcd_member_up", text, {endpoint: _is_up(answer) for endpoint, answer in members.items()}, "endpoint")
+
+
+def _is_up(answer: MemberStatus | Unavailable) -> bool:
+    """A member that hides its status has named its alarms, which takes a leader."""
+    return isinstance(answer, MemberStatus) and bool(answer.leader or not answer.version)
 
 
 def shard_metrics(view: StatusView) -> Iterator[Metric]:

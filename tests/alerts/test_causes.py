@@ -76,8 +76,15 @@ CAUSES = {
     "etcd keeps pausing": Cause(
         f"cache_age_seconds {ALL}: 1→25; reconnects_total: +9", ("Reconnecting",), 15, ends_within=3
     ),
+    "a member of etcd is dead": Cause(
+        f"etcd_member_up endpoint=e1 {ALL}: 1→0; etcd_member_up endpoint=e2 {ALL}: 1",
+        ("EtcdMemberDown",),
+        is_alone=True,
+    ),
     "etcd has no majority": Cause(
-        f"{without_etcd(ALL)}; {NO_LEASES}; relists_total {ALL}: +1", ("EtcdUnavailable",), is_alone=True
+        f"{without_etcd(ALL)}; {NO_LEASES}; relists_total {ALL}: +1; etcd_member_up endpoint=e1 {ALL}: 1→→0",
+        ("EtcdUnavailable",),
+        is_alone=True,
     ),
     "agents start without etcd": Cause(
         f"{without_etcd(ALL)}; state state=cold {ALL}: 0→1", ("EtcdUnavailable",), is_alone=True

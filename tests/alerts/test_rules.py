@@ -217,6 +217,14 @@ CASES = {
     "CertificateExpires": (1, [f"{EXPIRY}: {20 * DAY}"], [f"{EXPIRY}: {22 * DAY}", f"{EXPIRY}: {DAY}"]),
     "CertificateExpiresNow": (1, [f"{EXPIRY}: {DAY}", f"{EXPIRY}: -5"], [f"{EXPIRY}: {3 * DAY}"]),
     "EtcdUnavailable": (3, ["cache_age_seconds: 0+60x3"], ["cache_age_seconds: 99; cache_age_seconds instance=b: 1"]),
+    "EtcdMemberDown": (
+        3,
+        ["etcd_member_up endpoint=e1 instance=a,b: 0; etcd_member_up endpoint=e2 instance=a,b: 1"],
+        [
+            "etcd_member_up endpoint=e1: 0; etcd_member_up endpoint=e1 instance=b: 1",
+            "etcd_member_up endpoint=e1: 0 0 1 1",
+        ],
+    ),
     "EtcdNotCompacted": (
         61,
         [

@@ -97,10 +97,22 @@ class EtcdTransport(Transport):
 
     def call(self, endpoint: str, method: str, request: Any, deadline: float, *, repeatable: bool = True) -> Any:
         if method in _METHODS_ABOUT_ONE_MEMBER:
-            return super().call(endpoint, method, request, deadline, repeatable=repeatable)
+            return self._examine(endpoint, method, request, deadline)
         self.check_usable()
         with self.watchdog.observing(endpoint):
             return super().call(endpoint, method, request, deadline, repeatable=repeatable)
+
+    @uninterrupted
+    def _examine(self, endpoint: str, method: str, request: Any, deadline: float) -> Any:
+        """An answer does not make the member the one that gets the next transaction, because it may have no leader."""
+        try:
+            return self.start_call(endpoint, method, request, deadline)
+        except grpc.RpcError as error:
+            drop_traceback(error)
+            exception = self.explain_failure(error, endpoint, repeatable=True, deadline=deadline)
+            if isinstance(exception, Unavailable):
+                self.picker.mark_failed(endpoint, time.monotonic())
+            raise exception from error
 
     @uninterrupted
     def read_http_status(self, endpoint: str, deadline: float) -> MemberStatus | None:
