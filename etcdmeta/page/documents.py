@@ -23,6 +23,7 @@ from etcdmeta.model.shard_index import nodes_of
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth
+from etcdmeta.report.compaction import find_compaction_warnings
 from etcdmeta.report.databases import make_database_listing
 from etcdmeta.report.disk_advice import advise_on_watermarks
 from etcdmeta.report.disks import find_disks_above
@@ -51,6 +52,7 @@ from etcdmeta.report.shard_status import (
     evaluate_current_shards,
     evaluate_shards,
 )
+from etcdmeta.report.trouble_kinds import TroubleKind
 from etcdmeta.report.verdicts import Trouble, judge, list_reasons, list_steps, list_warnings
 from etcdmeta.store import MetaStore
 from etcdmeta.store.history import HistoryFilter
@@ -162,6 +164,9 @@ def read_members(store: MetaStore, *, are_agents: bool) -> tuple[dict[str, Docum
     found = ClusterHealth(members, store.freshness(), are_agents=are_agents)
     of_etcd = find_etcd_troubles(found, any_version=True)  # The page has no way to accept an old release.
     problem = describe_cache_problem(found.cache)
+    if not problem:
+        of_history = find_compaction_warnings(store, found.cache.revision, time.monotonic() + ENDPOINT_TIMEOUT_SECONDS)
+        of_etcd += [Trouble.of(TroubleKind.ETCD_SPACE, words) for words in of_history]
     troubles = join_troubles(of_etcd, [find_cache_trouble(problem, found.cache.problem)] if problem else [])
     summary = {
         "verdict": judge(troubles),

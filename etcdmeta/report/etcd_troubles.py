@@ -83,7 +83,7 @@ def _advise_on_endpoints(found: ClusterHealth) -> list[Advice]:
         return [*advice, *_REGAIN_MAJORITY]
     if silent and _runs_without_most_endpoints(found):
         return [*_REPLACE_REMOVED_MEMBERS, *advice]
-    return advice
+    return advice or [Advice(remark="If this lasts, read the logs at these endpoints, and check their network.")]
 
 
 def _runs_without_most_endpoints(found: ClusterHealth) -> bool:
@@ -116,7 +116,8 @@ def find_cache_trouble(problem: str, error: EtcdMetaError | None) -> Trouble:
     if error is None or isinstance(error, (Unavailable, NotInitialised)):
         kind = Kind.NO_MAJORITY if error and error.rule == MAJORITY_RULE else Kind.NOT_CURRENT
         return Trouble.of(kind, problem, steps=[CHECK_ETCD])
-    return Trouble.of(Kind.CACHE_FAILS, problem, steps=[Advice(remark=f"The data is not current: {error}.")])
+    step = Advice(remark=f"The data is not current: {error.remedy or 'read the log'}.")
+    return Trouble.of(Kind.CACHE_FAILS, problem, steps=[step])
 
 
 def join_troubles(of_etcd: Sequence[Trouble], of_cluster: Iterable[Trouble]) -> list[Trouble]:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from etcdmeta.report.advice import Advice
 from etcdmeta.report.cluster_health import ClusterHealth
 from etcdmeta.report.trouble_kinds import TroubleKind as Kind
 from etcdmeta.report.verdicts import Trouble
@@ -35,7 +36,7 @@ def find_member_troubles(found: ClusterHealth, quota: int, *, any_version: bool)
         words = f"a downgrade of etcd to {target} is in progress; finish it, or run `etcdctl downgrade cancel`"
         yield Trouble.of(Kind.UPGRADE, words)
     for words in filter(None, (_find_size_warning(member, quota) for member in found.answering)):
-        yield Trouble.of(Kind.ETCD_SPACE, words)
+        yield Trouble.of(Kind.ETCD_SPACE, words, steps=[Advice("etcdmeta help faults", "says what takes etcd's space")])
 
 
 def _find_size_warning(member: MemberStatus, assumed_quota: int) -> str | None:

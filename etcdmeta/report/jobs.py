@@ -239,7 +239,7 @@ def find_job_troubles(found: ClusterJobs) -> Iterator[Trouble]:
         else:
             yield from (Trouble.of(kind, job.name, problem, steps=job.advise) for problem in job.describe_problems())
     if found.jobs and found.unread is not None:
-        yield Trouble(TroubleKind.UNCHECKED, describe_unread(found.unread))
+        yield Trouble(TroubleKind.UNCHECKED, describe_unread(found.unread), [Advice("etcdmeta job list", "asks again")])
 
 
 def make_job_item(job: JobFacts) -> ClusterJobItem:

@@ -58,7 +58,8 @@ def find_troubles(facts: Facts) -> Iterator[Trouble]:
     if snapshot.is_held:
         yield Trouble.of(Kind.HELD, steps=partial(advise_on_hold, snapshot))
     if unreadable := len(snapshot.unreadable):  # Any shard may be missing.
-        yield Trouble.of(Kind.UNREADABLE_RECORDS, pluralize(unreadable, "record"), steps=[SEE_SHARDS])
+        restore = Advice(remark="Inspect each such key with `etcdctl get`, and restore its value.")
+        yield Trouble.of(Kind.UNREADABLE_RECORDS, pluralize(unreadable, "record"), steps=[SEE_SHARDS, restore])
     if not facts.filtered:
         yield from _find_node_troubles(snapshot, nodes, now)
         yield from _find_plan_troubles(facts.plan_troubles)
