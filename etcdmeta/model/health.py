@@ -712,7 +712,7 @@ class TotalCopyProgress(NamedTuple):
 class HealthSummary(NamedTuple):
     """The health of a set of shards and of the nodes, in a few numbers.
 
-    - ``verdict``: the worst health of any shard. Deleted shards are only counted, in ``deleted``.
+    - ``verdict``: in a `StatusView`, that of its ``findings``. Deleted shards are only counted, in ``deleted``.
     - ``copying``: the number of running copies, ``copies``: their progress.
     - ``down``, ``unreported``: ids of nodes that are down, and of those that never reported their liveness.
     - ``databases_down``: those of ``down`` whose agent runs.

@@ -4,6 +4,7 @@ from tests.compat.manual import RECORD, describe_offer
 
 DELIBERATE_BREAKS = {
     "command agent run: --http-auth",
+    "command check: --critical-shards",
     "program etcdmeta.reference: --http-auth",
     "program etcdmeta.reference: --http",
     "programs: etcdmeta.reference.to_sqlite",

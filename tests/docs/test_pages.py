@@ -28,6 +28,8 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.ports import PortLease
 from etcdmeta.influxdb.pb import meta_pb2
 from etcdmeta.report.printed_commands import has_command
+from etcdmeta.report.trouble_kinds import Severity, TroubleKind
+from etcdmeta.report.verdicts import Trouble
 from etcdmeta.rpc import commands as rpc_commands
 from etcdmeta.rpc.pb import agent_pb2, node_pb2
 from etcdmeta.testing import plugin
@@ -331,6 +333,24 @@ def test_exit_codes_match_the_code() -> None:
     for kind, code in exit_codes.ERROR_EXIT_CODES:
         actual.setdefault(code, set()).add(kind.__name__)
     assert documented == actual
+
+
+def test_kinds_of_problems_match_the_code() -> None:
+    text = page("commands").read_text()
+    documented = [
+        (name, severity, bool(mark))
+        for severity, _, kinds in find_table(text, "### Kinds of problems")
+        for name, mark in re.findall(r"`([\w-]+)`(¹?)", kinds)
+    ]
+    only_in_prometheus = {"no-metrics", "agent-without-data", "agent-problem", "disk-filling", "agent-note"}
+    shown = [kind for kind in TroubleKind if str(kind) not in only_in_prometheus]
+    assert sorted(documented) == sorted((str(kind), kind.severity, kind.always_counts) for kind in shown)
+
+    verdicts = {kind.severity: Trouble(kind, "").verdict for kind in shown}
+    assert [(row[0], row[2]) for row in find_table(text, "## Verdicts")] == [
+        (severity, f"`{verdicts[severity].upper()}`, {exit_codes.find_verdict_exit_code(verdicts[severity])}")
+        for severity in Severity
+    ]
 
 
 def test_settings_match_the_code() -> None:
