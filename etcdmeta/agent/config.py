@@ -73,10 +73,10 @@ class AgentConfig:
     """Address of the HTTP port, for monitoring and for clients of InfluxDB. None: there is none."""
     data_url: str | None = None
     """The database's HTTP API, such as ``http://127.0.0.1:8086``. The HTTP port forwards requests about data to it."""
-    services: tuple[str, ...] = ()
-    """The services of the cluster that this agent may run, such as the one that moves shards. ``("all",)``
-    selects each but ``"repair"``; `etcdmeta help agents` has the names. An agent without a connection to etcd runs
-    none."""
+    services: tuple[str, ...] = ("all",)
+    """The services of the cluster that this agent may run, such as those that move shards and delete expired ones.
+    ``"all"`` selects each but ``"repair"``; `etcdmeta help agents` has the names. ``("none",)`` and ``()`` select none.
+    An agent that uses only other agents runs none."""
     delegate: bool = False
     """Use only other agents, even if etcd is reachable."""
     tls: ServerTls | None = None

@@ -92,14 +92,12 @@ def run_node_program(
             storage = _open_storage(make_storage, Path(completed.data_dir or "", "shards"))
             if isinstance(storage, ColumnStorage):
                 share_memory_between_threads()
-            # The configuration has the default services already, unless --services none was given.
             node = DatabaseNode(
                 replace(config, disk=config.disk or storage.folder),
                 storage,
                 routes=routes,
                 grace=grace,
                 shard_files=options.shard_files,
-                default_services=False,
                 verify_every=verify_every,
                 check_write=check_write,
                 jobs=own_jobs,

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 from etcdmeta.agent.agent import Agent
-from etcdmeta.agent.config import DEFAULT_SERVICES, AgentConfig, parse_host_port
+from etcdmeta.agent.config import AgentConfig, parse_host_port
 from etcdmeta.agent.disk_monitor import WatchedDisk
 from etcdmeta.agent.http.auth import PortRules
 from etcdmeta.agent.http.client_certificates import check_own_certificate
@@ -73,13 +73,10 @@ class BaseNode(Agent):
         grace: float,
         times: DataPlaneTimes,
         shard_files: ShardFiles | None = None,
-        default_services: bool = True,
         jobs: Iterable[Job] = (),
     ) -> None:
         _check_arguments(config, grace)
         super().__init__(config, routes=page_routes, jobs=jobs, times=times)
-        if default_services and not config.services:
-            self._service_names = DEFAULT_SERVICES
         self._gate_file = folder / "gate"
         self._shard_files = shard_files
         self._shard_exists: Callable[[int], bool] | None = None

@@ -113,7 +113,11 @@ class Demo:
         address = f"127.0.0.1:{lease.ports[0]}"
         self.page_url = f"http://{address}/"
         config = AgentConfig(
-            endpoints=self._etcd.endpoints, cluster="demo", listen="127.0.0.1:0", metrics_listen=address
+            endpoints=self._etcd.endpoints,
+            cluster="demo",
+            listen="127.0.0.1:0",
+            metrics_listen=address,
+            services=("none",),  # It only shows what the nodes do.
         )
         with defer_interrupt():
             watcher = self._running.enter_context(transcript.start("etcdmeta watch"))

@@ -116,8 +116,7 @@ class DatabaseNode(BaseNode):
     - ``verify_every``: the node compares all its shards with their other owners within so many seconds. None turns off
       all verification in the background.
     - ``shard_files``: only after `GateFileLost`. See `Gate`.
-    - ``default_services``: if ``config`` names no ``services``, run those of ``etcdmeta agent run``. Without them, no
-      plan moves a shard and no shard expires, so turn this off only if other agents run them.
+    - ``default_services``: False turns the default of ``config.services``, ``("all",)``, into ``("none",)``.
     - ``check_write``: gets the node, the database and the rows that this node is asked to write, before any owner gets
       them, and may raise `PointsRefused`. It runs in a thread, and may see a row more than once.
     - ``jobs``: each `Job` runs on one of the nodes that have it, whichever services they run.
@@ -147,7 +146,9 @@ class DatabaseNode(BaseNode):
         _check_storage(storage)
         check_period(verify_every)
         _check_write_check(check_write)
-        super().__init__(config, storage.folder, grace, times, shard_files, default_services, jobs)
+        super().__init__(config, storage.folder, grace, times, shard_files, jobs)
+        if not default_services and tuple(config.services) == ("all",):
+            self._service_names = ()
         self._verify_every = verify_every
         self._job_versions = defaultdict[str, Versions](lambda: Versions(self._clock.version_time))
         self._storage = storage

@@ -57,8 +57,7 @@ class ShardServer(BaseNode):
     metadata, as in ``server.store.create_database("logs", replicas=2)``.
 
     - ``config``: it needs ``data_dir`` and ``host``. The node listens at ``host`` for other nodes, or at that port of
-      all addresses if the agent listens on all. Beyond loopback, it needs ``tls`` with a client authority. If
-      it names no ``services``, the node runs those of ``etcdmeta agent run``.
+      all addresses if the agent listens on all. Beyond loopback, it needs ``tls`` with a client authority.
     - ``on_failure``: gets the error if the running node has ended by itself, such as `NodeRemoved`. It runs in a thread
       of its own, and should end the program. Leaving the ``with`` block raises the same error.
     - ``grace``: seconds until a shard is dropped that the node no longer owns.

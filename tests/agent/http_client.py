@@ -27,6 +27,7 @@ def http_agent(etcd_cluster: Cluster, etcd_store: MetaStore) -> Iterator[StartAg
 
         def start(**options: Any) -> tuple[MetaStore, int]:
             options = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0", "timeout": SECONDS, **options}
+            options.setdefault("services", ("none",))  # The tests read the history and the shard groups.
             config = AgentConfig(endpoints=tuple(etcd_cluster.endpoints), cluster=etcd_store.cluster_name, **options)
             agent = stack.enter_context(Agent(config))
             assert agent.metrics_port

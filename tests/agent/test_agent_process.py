@@ -68,6 +68,7 @@ def config(tmp_path: Path, etcd_cluster: Cluster, etcd_store: MetaStore) -> Call
             "listen": "127.0.0.1:0",
             "cluster": etcd_store.cluster_name,
             "timeout": SECONDS,
+            "services": ("none",),
             **more,
         }
         if "join" not in more:

@@ -330,7 +330,7 @@ def test_a_database_node_reports_by_default(etcd_cluster, etcd_prefix, disk, mon
     with ExitStack() as stack:
         site = stack.enter_context(NodeRig(etcd_cluster.endpoints, etcd_prefix, disk.folder.parent))
         config = site.make_node(config={"disk": disk.folder if is_named else None, "weight": 2.5}).config
-        options = {"default_services": False, "times": patient_times(first_look=TIMEOUT)}
+        options = {"times": patient_times(first_look=TIMEOUT)}
         node = stack.enter_context(DatabaseNode(config, MemoryStorage(disk.folder), **options))
         site.store.wait_for(lambda snapshot: snapshot.is_live(node.node_id), TIMEOUT)
         snapshot = site.store.snapshot()

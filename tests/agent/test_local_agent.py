@@ -22,7 +22,7 @@ def make_agent(tmp_path):
 
 
 def test_the_services_move_a_shard_between_nodes_that_share_a_local_cluster(make_agent):
-    with make_agent("db-1", endpoints=("local://",), services=("all",)) as first:
+    with make_agent("db-1", endpoints=("local://",)) as first:
         first.store.create_database("metrics")
         (shard,) = first.store.create_shard_group("metrics", "", NOW).shards
         with make_agent("db-2", join=(first.address,)) as second:

@@ -43,6 +43,7 @@ class Disaster(ExitStack):
             ttl=ttl,
             timeout=30,
             reconnect_delay=0.1,
+            services=("none",),  # The tests count the commits.
             **options,
         )
         self.agents[number] = self.enter_context(Agent(config))

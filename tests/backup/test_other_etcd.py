@@ -39,6 +39,7 @@ def start_agent(site, number, endpoints=None, times=TIMES, **options):
         endpoints=endpoints or site.etcd.endpoints,
         timeout=30,
         reconnect_delay=0.1,
+        services=("none",),  # The tests count the commits.
         **options,
     )
     site.agents[number] = site.enter_context(Agent(config, times=times))
@@ -197,6 +198,7 @@ def test_an_agent_that_only_joins_moves_with_the_others(sites, delegate):
         listen="127.0.0.1:0",
         join=(old.agents[1].address,),
         delegate=delegate,
+        services=("none",),
     )
     with Agent(config, times=TIMES):
         old.cli("cluster", "read-only", "on", "--yes")

@@ -371,7 +371,7 @@ class SecuredSite(OperatedSite):
         self._troubled_samples: dict[str, str] = {}
         assert self.run("etcdmeta cluster init").code == 0
         self.store.create_user("admin", guide.PASSWORDS["admin"], admin=True)
-        config = AgentConfig(metrics_listen="127.0.0.1:0", **self.agent_options)
+        config = AgentConfig(metrics_listen="127.0.0.1:0", services=("none",), **self.agent_options)
         self._machines[0] = ExitStack()
         self.monitor = self._machines[0].enter_context(Agent(config, routes=page_routes))
 

@@ -251,7 +251,6 @@ def test_an_agent_returns_after_it_had_neither_threads_nor_etcd(etcd_cluster, et
             host="db-1:8088",
             listen="127.0.0.1:0",
             ttl=1,
-            services=("all",),
         )
         with Agent(config) as agent:
             with patch.object(threading.Thread, "start", refuse):

@@ -113,7 +113,12 @@ class Site:
     def start_agent(self, database_check=None, **changes):
         rig = self.rig
         settings = {"endpoints": rig.endpoints, "cluster": rig.name, "ttl": TIMEOUT, "timeout": TIMEOUT, **HTTP_PORT}
-        settings |= {"data_dir": rig.folder / "agent", "host": "db-2:8088", "listen": "127.0.0.1:0"}
+        settings |= {
+            "data_dir": rig.folder / "agent",
+            "host": "db-2:8088",
+            "listen": "127.0.0.1:0",
+            "services": ("none",),
+        }
         return Agent(AgentConfig(**settings, database_check=database_check), times=make_times(**changes))
 
     def mark(self):

@@ -224,7 +224,7 @@ def test_a_plain_agent_is_not_probed(rig, firewall, monkeypatch, tmp_path):
     wait_for_rounds = count_rounds(monkeypatch)
     nodes = rig.start_nodes(2)
     settings = {"endpoints": rig.endpoints, "cluster": rig.name, "listen": "127.0.0.1:0", "ttl": TIMEOUT}
-    with Agent(AgentConfig(data_dir=tmp_path / "plain", host=rig.reserve_address(), **settings)):
+    with Agent(AgentConfig(data_dir=tmp_path / "plain", host=rig.reserve_address(), services=("none",), **settings)):
         for node in nodes:
             node.store.wait_for(lambda now: now.is_live(3))
             wait_for_rounds(node, 2)

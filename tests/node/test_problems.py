@@ -253,7 +253,8 @@ def test_a_check_that_hangs_for_one_database_spares_the_others(rig, caplog):
 
 def test_no_agent_runs_the_services(rig, tmp_path):
     config = AgentConfig(endpoints=rig.endpoints, cluster=rig.name, listen="127.0.0.1:0", ttl=TIMEOUT)
-    with Agent(replace(config, data_dir=tmp_path / "db-1", host="db-1:8088"), times=AgentTimes(**SOON)):
+    of_node = replace(config, data_dir=tmp_path / "db-1", host="db-1:8088", services=("none",))
+    with Agent(of_node, times=AgentTimes(**SOON)):
         warning = "no agent runs these services, so old data is not deleted: retention, ledger"
         for command in ("health", "shard status", "node show 1"):
             wait_for_screen(rig, command, 0 if "node" in command else 10, warning, "--services all")
@@ -267,7 +268,7 @@ def test_no_agent_runs_the_services(rig, tmp_path):
         assert rig.run("check").code == 1
         with Agent(replace(config, services=("tiering",))):
             wait_for_screen(rig, "health", 10, "old shards do not move: no agent runs the service plans")
-        with Agent(replace(config, services=("all",))):  # It has no node, and so no liveness record.
+        with Agent(config):  # It has no node, and so no liveness record.
             rig.wait_for(lambda snapshot: not snapshot.liveness(1).problems)
 
 

@@ -13,6 +13,7 @@ import pytest
 
 from etcdmeta import errors
 from etcdmeta.agent import AgentConfig
+from etcdmeta.agent.config import DEFAULT_SERVICES
 from etcdmeta.agent.heartbeat import Heartbeat
 from etcdmeta.node import DatabaseNode
 from tests.late import late_watch
@@ -284,6 +285,20 @@ def test_removed_node_stops(site):
     check_all_calls_raise(node, errors.StoreClosed)
     with pytest.raises(ConnectionRefusedError):
         node.request("GET", "/")
+
+
+@pytest.mark.parametrize(
+    ("settings", "options", "expected"),
+    [
+        ({}, {}, DEFAULT_SERVICES),
+        ({"services": ()}, {}, ()),
+        ({}, {"default_services": False}, ()),
+        ({"services": ("plans",)}, {"default_services": False}, ("plans",)),
+    ],
+)
+def test_the_services_of_a_node(tmp_path, settings, options, expected):
+    config = AgentConfig(tmp_path, "127.0.0.1:1", endpoints=("local://",), **settings)
+    assert DatabaseNode(config, MemoryStorage(tmp_path), **options)._service_names == expected
 
 
 def test_invalid_arguments(tmp_path):

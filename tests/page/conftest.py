@@ -28,6 +28,7 @@ def serve(
 
         def start(times: AgentTimes = DEFAULT_TIMES, **options: Any) -> Agent:
             options = {"endpoints": tuple(etcd_cluster.endpoints), "metrics_listen": "127.0.0.1:0", **options}
+            options.setdefault("services", ("none",))  # The tests count the shards, and read the history.
             config = AgentConfig(cluster=etcd_store.cluster_name, listen="127.0.0.1:0", timeout=SECONDS, **options)
             return stack.enter_context(Agent(config, routes=page_routes, times=times))
 

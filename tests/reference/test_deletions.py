@@ -183,7 +183,7 @@ def test_dry_run_drops_no_database(untouched):
 
 @pytest.mark.long
 def test_a_separate_agent_checks_privileges(rig, database):
-    options = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0", "timeout": TIMEOUT}
+    options = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0", "timeout": TIMEOUT, "services": ("none",)}
     config = AgentConfig(endpoints=rig.endpoints, cluster=rig.name, data_url=database.node.config.data_url, **options)
     refused = [("reader", DELETE_ANN), ("reader", "DROP SERIES FROM cpu"), ("writer", "DROP MEASUREMENT cpu")]
     with Agent(config) as agent:

@@ -383,6 +383,7 @@ def test_an_agent_in_the_same_process_reports_the_missing_disk(db, etcd_cluster,
         data_dir=db.folder / "agent",
         host="n1:1",
         listen="127.0.0.1:0",
+        services=("none",),
     )
     with Agent(config) as agent:
         node = db.attach(db.store.read_consistent().node(agent.node_id), agent.store)

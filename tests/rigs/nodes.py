@@ -59,7 +59,7 @@ class Node(DatabaseNode):
     """Lets a test reach the storage."""
 
     def __init__(self, config, storage, **options):
-        super().__init__(config, storage, default_services=False, **options)
+        super().__init__(config, storage, **options)
         self.storage = storage
 
     def request(self, method, path, body=None):
@@ -123,6 +123,7 @@ class NodeRig:
         folder = self.folder / f"node-{next(self._names)}"
         settings = {"endpoints": self.endpoints, "cluster": self.name, "ttl": TIMEOUT, "timeout": TIMEOUT}
         settings |= {"data_dir": folder / "agent", "host": self.reserve_address(), "listen": "127.0.0.1:0"}
+        settings |= {"services": ("none",)}
         return self._add(AgentConfig(**settings | dict(config)), storage(folder / "shards"), options)
 
     def make_successor(self, node, *, storage=None, **options):

@@ -23,6 +23,6 @@ if __name__ == "__main__":
     endpoint, cluster, name, interval = sys.argv[1:]
     etcdmeta.agent.agent.ServiceRunner = make_runner
     settings = {"endpoints": (endpoint,), "cluster": cluster, "listen": "127.0.0.1:0", "ttl": TIMEOUT}
-    config = AgentConfig(host=f"{name}:8088", data_dir=Path(name), timeout=TIMEOUT, **settings)
+    config = AgentConfig(host=f"{name}:8088", data_dir=Path(name), timeout=TIMEOUT, services=("none",), **settings)
     with Agent(config, jobs=[Job("means", interval, work)], times=AgentTimes(job_takeover=0)):
         threading.Event().wait(10 * TIMEOUT)

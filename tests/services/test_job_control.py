@@ -421,7 +421,7 @@ def test_a_plain_agent_runs_a_job(rig, tmp_path):
         runs.put(run)
 
     settings = {"endpoints": rig.endpoints, "cluster": rig.name, "listen": "127.0.0.1:0", "ttl": TIMEOUT}
-    config = AgentConfig(host="db-1:8088", data_dir=tmp_path / "plain", timeout=TIMEOUT, **settings)
+    config = AgentConfig(host="db-1:8088", data_dir=tmp_path / "plain", timeout=TIMEOUT, services=("none",), **settings)
     with Agent(config, jobs=[Job("means", "1d", work)], times=rig.times) as agent:
         run = runs.get(timeout=TIMEOUT)
         assert (type(run), run.node) == (AgentJobRun, agent)

@@ -38,7 +38,8 @@ class ServerRig(NodeRig):
         assert [node.storage.overlaps for node in self.nodes if node.storage.overlaps] == []
 
     def make_server(self, *, config=(), engine=FileEngine, **options):
-        return self.make_node(config={"tls": self.tls, **dict(config)}, storage=engine, **options)
+        config = {"tls": self.tls, "services": ("all",), **dict(config)}
+        return self.make_node(config=config, storage=engine, **options)
 
     def start_servers(self, count, **options):
         servers = [self.make_server(**options) for _ in range(count)]

@@ -56,7 +56,7 @@ def rolling(upgraded):
 @pytest.fixture
 def config(etcd_cluster, etcd_store, tmp_path):
     place = {"endpoints": etcd_cluster.endpoints, "cluster": etcd_store.cluster_name}
-    return AgentConfig(tmp_path / "db-3", "db-3:8088", "127.0.0.1:0", **place)
+    return AgentConfig(tmp_path / "db-3", "db-3:8088", "127.0.0.1:0", services=("none",), **place)
 
 
 def test_a_new_cluster_begins_upgraded(upgraded, etcd_cli):
