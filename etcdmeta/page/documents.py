@@ -74,7 +74,8 @@ class PolicyMapItem(Item, kind="PolicyMapList", plural="policies"):
     - ``health``: the shards of each health except ok.
     - ``owners``: for each node id, its shards by the condition of the owner: its status, catching-up, down,
       unreachable, gone, or unknown.
-    - ``starts``: the times at which groups begin, oldest first. ``sizes``: how many of the shards begin at each.
+    - ``starts`` and ``ends``: the time spans of the groups, oldest first. That of a truncated group ends early.
+      ``sizes``: how many of the shards have each span.
     """
 
     database: str
@@ -83,6 +84,7 @@ class PolicyMapItem(Item, kind="PolicyMapList", plural="policies"):
     health: Mapping[str, list[int]]
     owners: Mapping[str, Mapping[str, list[int]]]
     starts: list[Time]
+    ends: list[Time]
     sizes: list[int]
 
 
@@ -276,12 +278,13 @@ class _MapFacts(NamedTuple):
 
 def _map_policies(view: StatusView) -> Iterator[PolicyMapItem]:
     for database, policy in sorted(view.statuses.count_by_policy()):
+        spans = {group_id: (start, end) for start, end, group_id in view.snapshot.policy(database, policy).spans()}
         shards = []
         for first, patterns in view.statuses.patterns_by_kind((database, policy)):
             conditions = [owner.condition for owner in first.owners]
             for pattern, refs in patterns.items():
                 facts = _MapFacts(first.health, nodes_of(pattern), conditions)
-                shards += [(-age, shard_id, facts) for age, _, shard_id in refs]
+                shards += [(spans[group_id], shard_id, facts) for _, group_id, shard_id in refs]
         shards.sort()
         ids = [shard_id for _, shard_id, _ in shards]
         health: dict[str, list[int]] = defaultdict(list)
@@ -291,13 +294,14 @@ def _map_policies(view: StatusView) -> Iterator[PolicyMapItem]:
             for node_id, condition in zip(facts.node_ids, facts.conditions, strict=True):
                 owners[node_id][condition].append(position)
         health.pop(Health.OK, None)
-        sizes = Counter(start for start, _, _ in shards)
+        sizes = Counter(span for span, _, _ in shards)
         yield PolicyMapItem(
             database=database,
             policy=policy,
             shard_ids=ids,
             health=health,
             owners={str(node_id): positions for node_id, positions in owners.items()},
-            starts=list(sizes),
+            starts=[start for start, _ in sizes],
+            ends=[end for _, end in sizes],
             sizes=list(sizes.values()),
         )

@@ -1,5 +1,6 @@
 // Draws /api/v1/map: a row for each policy and each node, and time from left to right.
-// A cell is filled in proportion to its shards. Trouble gets a few pixels at least, so one bad shard is never hidden.
+// A shard is in each cell that its time span touches, and a cell is filled in proportion to its shards.
+// Trouble gets a few pixels at least, so one bad shard is never hidden.
 // Nothing here makes an object for each shard: there can be 100,000.
 
 /** From best to worst. */
@@ -30,7 +31,10 @@ export function readPolicies(map) {
     const ok = [];
     levels.forEach((level, position) => level || ok.push(position));
     const name = [item.database, item.policy].map((part) => (part.includes(".") ? `"${part}"` : part)).join(".");
-    return { ...item, name, levels, health: { ...item.health, ok }, starts: item.starts.map(Date.parse) };
+    const starts = item.starts.map(Date.parse);
+    // A group that was truncated at its start can have points, so it needs a cell, too.
+    const ends = item.ends.map((end, number) => Math.max(Date.parse(end), starts[number] + 1));
+    return { ...item, name, levels, health: { ...item.health, ok }, starts, ends };
   });
 }
 
@@ -44,24 +48,49 @@ export function versionOf(policies, id) {
 }
 
 /**
- * Counts the shards of `only.policy` that `only.node` owns; both are optional. Times without any group take no room.
- * Returns `columns` as [first start, last start], and the rows `all`, `policies` and `nodes`.
+ * Cuts the time at each start and end of a group, and joins the pieces to columns. Times without any group take no room.
+ * Returns `columns` as [start, end], and for each of those times the column that follows it and the one before it.
+ */
+function divideTime(policies, maxColumns) {
+  const changes = new Map(); // by how much the number of spans changes at each time
+  const change = (time, amount) => changes.set(time, (changes.get(time) ?? 0) + amount);
+  for (const { starts, ends } of policies) {
+    for (const start of starts) change(start, 1);
+    for (const end of ends) change(end, -1);
+  }
+  const times = [...changes.keys()].sort((a, b) => a - b);
+  let spans = 0;
+  const pieces = times.flatMap((time, number) => ((spans += changes.get(time)) ? [[time, times[number + 1]]] : []));
+  const step = Math.ceil(pieces.length / maxColumns);
+  const [columns, after, before] = [[], new Map(), new Map()];
+  pieces.forEach(([start, end], number) => {
+    const column = Math.floor(number / step);
+    (columns[column] ??= [start])[1] = end;
+    after.set(start, column);
+    before.set(end, column);
+  });
+  return { columns, after, before };
+}
+
+/**
+ * Counts the shards of `only.policy` that `only.node` owns; both are optional.
+ * Returns the `columns` of `divideTime`, and the rows `all`, `policies` and `nodes`.
  */
 export function countShards(everything, nodeIds, legend, only, maxColumns) {
   const selected = everything.filter(({ name }) => !only.policy || name === only.policy);
-  const starts = [...new Set(selected.flatMap((policy) => policy.starts))].sort((a, b) => a - b);
-  const step = Math.ceil(starts.length / maxColumns);
-  const columnOf = new Map(starts.map((start, number) => [start, Math.floor(number / step)]));
-  const columns = [];
-  for (const [start, column] of columnOf) (columns[column] ??= [start])[1] = start;
+  const { columns, after, before } = divideTime(selected, maxColumns);
 
+  // Each shard covers the columns from `firsts` to `lasts`. The latter has -1 for one that is left out.
   const placed = selected.map((policy) => {
-    const all = new Int16Array(policy.shardIds.length);
+    const [firsts, all] = [0, 1].map(() => new Int16Array(policy.shardIds.length));
     let next = 0;
-    policy.starts.forEach((start, number) => all.fill(columnOf.get(start), next, (next += policy.sizes[number])));
-    const places = only.node ? new Int16Array(all.length).fill(-1) : all;
-    for (const position of Object.values(policy.owners[only.node] ?? {}).flat()) places[position] = all[position];
-    return { ...policy, places };
+    policy.sizes.forEach((size, number) => {
+      firsts.fill(after.get(policy.starts[number]), next, next + size);
+      all.fill(before.get(policy.ends[number]), next, (next += size));
+    });
+    const lasts = only.node ? new Int16Array(all.length).fill(-1) : all;
+    for (const position of Object.values(policy.owners[only.node] ?? {}).flat()) lasts[position] = all[position];
+    return { ...policy, firsts, lasts };
   });
 
   const row = (policies, marks, positionsOf) => countRow(policies, marks, positionsOf, columns.length);
@@ -85,19 +114,23 @@ export function countShards(everything, nodeIds, legend, only, maxColumns) {
 function countRow(policies, marks, positionsOf, width) {
   const parts = marks.map(([state, mark], severity) => {
     const counts = new Uint32Array(width);
+    let total = 0;
     for (const policy of policies) {
-      const { places } = policy;
-      for (const position of positionsOf(policy)?.[state] ?? []) if (places[position] >= 0) counts[places[position]]++;
+      const { firsts, lasts } = policy;
+      for (const position of positionsOf(policy)?.[state] ?? []) {
+        if (lasts[position] >= 0) total++;
+        for (let column = firsts[position]; column <= lasts[position]; column++) counts[column]++;
+      }
     }
-    return { state, mark, severity, counts, total: sum(counts) };
+    return { state, mark, severity, counts, total };
   }).filter(({ total }) => total).reverse();
   const wholes = Array.from({ length: width }, (_, column) => sum(parts.map(({ counts }) => counts[column])));
   const shardsIn = (column) => parts.flatMap(({ state }) => policies
     .flatMap((policy) => (positionsOf(policy)?.[state] ?? [])
-      .filter((position) => policy.places[position] === column)
+      .filter((position) => policy.firsts[position] <= column && column <= policy.lasts[position])
       .map((position) => ({ id: policy.shardIds[position], health: HEALTHS[policy.levels[position]] })))
     .sort((a, b) => HEALTHS.indexOf(b.health) - HEALTHS.indexOf(a.health)));
-  return { parts, wholes, total: sum(wholes), shardsIn };
+  return { parts, wholes, total: sum(parts.map(({ total }) => total)), shardsIn };
 }
 
 /** Returns a function that draws a row on a canvas of this size. */

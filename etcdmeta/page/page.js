@@ -302,7 +302,7 @@ function mapRow(row, { all, columns }, paint) {
   canvas.onclick = (event) => selectShards(row.shardsIn(columnAt(event)));
   canvas.onmousemove = (event) => {
     const column = columnAt(event);
-    const period = [...new Set(columns[column])].map(formatStart).join(" to ");
+    const period = [...new Set(columns[column]?.map(formatStart))].join(" to ");
     canvas.title = joined(period, describe(({ counts }) => counts[column]));
   };
   paint(canvas, row);
@@ -357,7 +357,7 @@ function showMap() {
   show("legend",
     legend.map(({ condition, mark, name }) =>
       used.has(condition) && coloured(condition, `${condition === "active" ? "■" : mark} ${name}`)),
-    element("small", {}, "Heights are shares of the shards that begin then (UTC). Click a name or a cell."),
+    element("small", {}, "Heights are shares of the shards of that time (UTC). Click a name or a cell."),
   );
 }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -83,6 +84,29 @@ def test_the_map_shows_proportions_and_can_be_narrowed(page, serve, nodes, etcd_
     page.wait_for("#map", "0 of 6 ok")
     page.find("#scope button").click()
     page.wait_for("#map", "66 of 132 ok")
+
+
+def test_a_shard_covers_its_whole_time_span(page, serve, etcd_store):
+    etcd_store.add_node("db-1:8088")
+    for database, duration, times in (
+        ("week", "7d", [(5, 0)]),  # from Monday the 5th; this is shard 1
+        ("cut", "7d", [(5, 0)]),
+        ("void", "7d", [(5, 0)]),
+        ("day", "1d", [(8, 0), (20, 0)]),
+        ("hour", "1h", [(8, 10)]),
+    ):
+        etcd_store.create_database(database, group_duration=duration)
+        for day, hour in times:
+            etcd_store.create_shard_group(database, "", datetime(2026, 1, day, hour, tzinfo=UTC))
+    etcd_store.truncate_shard_groups(datetime(2026, 1, 7, tzinfo=UTC), database="cut")
+    etcd_store.truncate_shard_groups(datetime(2026, 1, 5, tzinfo=UTC), database="void")
+    page.open(serve())
+    page.wait_for("#map", "6 of 6 ok")
+    # The cells begin on the 5th (twice), the 7th, the 8th at 0, 10 and 11 o'clock, the 9th, and the 20th.
+    for row, cells in (("week", 7), ("cut", 2), ("void", 1), ("day", 4), ("hour", 1)):
+        assert page.share_of_colour(f"{row}.autogen", "calm") == pytest.approx(cells / 8, abs=0.02), row
+    page.find('#map [value="week.autogen"] + canvas').click()  # in its middle
+    page.wait_for("#story h2", "Shard 1 ")
 
 
 def test_a_node_reports_problems(page, serve, etcd_store, tmp_path):
