@@ -6,19 +6,17 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from etcdmeta.commands.max_size import name_groups
-from etcdmeta.model.durations import HOUR
-from etcdmeta.model.entities import RetentionPolicy, Shard
+from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.expiry import find_overdue_excess
 from etcdmeta.model.group_lengths import GROUPS_IN_MAX_SIZE
 from etcdmeta.model.max_size import PolicyUsage, add_up, measure_usage
 from etcdmeta.model.names import format_policy, format_size, name_nodes, pluralize
 from etcdmeta.model.retention import FOREVER
+from etcdmeta.model.shard_growth import list_all_unmeasured, select_overdue
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.quoting import quote_arguments, quote_word
 
 _MAX_WARNED_POLICIES: Final = 3
-_LONGEST_REPORT_PERIOD: Final = 4 * HOUR
-"""The time within which each node reports a new shard, even among 1,000 nodes."""
 
 
 def describe_max_size(
@@ -63,6 +61,10 @@ def _name(policy: PolicyView) -> str:
     return format_policy(policy.database.name, policy.name)
 
 
+def _add_up_largest_copies(policy: PolicyView) -> int:
+    return policy.snapshot.policy_size(policy.database.name, policy.name).one_copy.min_bytes
+
+
 def _find_owners(policy: PolicyView) -> Collection[int]:
     return policy.snapshot.owner_counts_by_policy().get((policy.database.id, policy.id), {}).keys()
 
@@ -71,12 +73,16 @@ def _find_owners(policy: PolicyView) -> Collection[int]:
 
 
 def explain_excess(policy: PolicyView, now: int) -> list[str]:
-    """Returns why a policy stays above its max size. Empty if it fits, or will after the next pass of retention."""
-    if not policy.max_size:
+    """Returns why a policy stays above its max size. Empty if it fits, or will after the next pass of retention.
+
+    An excess of up to one full group is normal: late points can take a policy there between any two passes.
+    """
+    tolerated = policy.max_size + policy.max_size // GROUPS_IN_MAX_SIZE
+    if not policy.max_size or _add_up_largest_copies(policy) <= tolerated:  # This spares most policies the rest.
         return []
     usage = measure_usage(policy, now)
     warnings = [*_describe_future(policy, usage), *_describe_unequal_copies(policy, usage)]
-    if usage.size.min_bytes > usage.max_size and (cause := _find_cause(policy, usage, now)):
+    if usage.size.min_bytes > tolerated and (cause := _find_cause(policy, usage, now)):
         size, max_size = format_size(usage.size.min_bytes), format_size(usage.max_size)
         warnings.append(f"{_name(policy)} has {size}, above its max size of {max_size}: {cause}")
     return warnings
@@ -139,12 +145,10 @@ def _describe_future(policy: PolicyView, usage: PolicyUsage) -> Iterator[str]:
 
 def _describe_unmeasured(policy_name: str, policy: PolicyView, now: int) -> list[str]:
     """Returns a warning if shards count as 0, because their owners should have reported their sizes, but have not."""
-    snapshot = policy.snapshot
-    groups = (snapshot.group(span.id) for span in policy.spans() if snapshot.least_group_size(span.id).unknown)
-    shards = [shard for group in groups for shard in group.shards if _lacks_reports(snapshot, shard, now)]
+    shards = list(select_overdue(policy.snapshot, list_all_unmeasured(policy), now))
     if not shards:
         return []
-    silent = {owner.node_id for shard in shards for owner in shard.serving_owners()}
+    silent = {node_id for shard in shards for node_id in shard.node_ids}
     verb = "reports" if len(silent) == 1 else "report"
     return [
         f"the max size of {policy_name} does not count {pluralize(len(shards), 'shard')}, for which "
@@ -152,19 +156,10 @@ def _describe_unmeasured(policy_name: str, policy: PolicyView, now: int) -> list
     ]
 
 
-def _lacks_reports(snapshot: Snapshot, shard: Shard, now: int) -> bool:
-    """Whether the shard's size is unknown, and not only because its owners wait for their next reports."""
-    owners = list(shard.serving_owners())
-    if not owners or any(snapshot.copy_size(shard.id, owner.node_id) is not None for owner in owners):
-        return False
-    reporters = (owner for owner in owners if owner.node_id in snapshot.tables.size_pages)
-    return all(owner.since is None or owner.since < now - _LONGEST_REPORT_PERIOD for owner in reporters)
-
-
 def _describe_unequal_copies(policy: PolicyView, usage: PolicyUsage) -> Iterator[str]:
     """Yields a warning if the largest copies exceed the max size, and have half of it more than those that count."""
     least = usage.size.min_bytes + add_up(usage.future).min_bytes
-    largest = policy.snapshot.policy_size(policy.database.name, policy.name).one_copy.min_bytes
+    largest = _add_up_largest_copies(policy)
     if largest > usage.max_size and largest - least > usage.max_size // 2:
         yield (
             f"the copies of {_name(policy)} differ in size: the smallest, which its max size of "

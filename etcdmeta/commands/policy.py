@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Final
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.commands.max_size_notices import describe_max_size
 from etcdmeta.commands.node_selector_notices import describe_node_selector
-from etcdmeta.commands.shard_size_notices import describe_shard_size
+from etcdmeta.commands.shard_size_notices import describe_accepted_shards, describe_shard_size
 from etcdmeta.commands.tiering_notices import describe_tiering
 from etcdmeta.errors import InvalidInput, PolicyExists, ReplicationFactorTooLow
 from etcdmeta.model.byte_sizes import MAX_SIZE, format_size_setting
@@ -18,6 +18,7 @@ from etcdmeta.model.labels import check_labels, show_node_selector
 from etcdmeta.model.names import check_name, format_policy, format_size, pluralize
 from etcdmeta.model.node_selector import NodeSelector
 from etcdmeta.model.retention import FOREVER, check_durations, normalise_group_duration
+from etcdmeta.model.shard_growth import list_oversized
 from etcdmeta.model.shares import MAX_OWNERS_PER_GROUP, MAX_SHARDS_PER_GROUP
 from etcdmeta.model.snapshot import DatabaseView, PolicyView
 from etcdmeta.model.tiering import format_move_after
@@ -148,7 +149,8 @@ class AlterPolicy(Command):
     leaves the number to placement again, and a ``shard_size`` or ``max_size`` of 0 turns that off. A new max size
     deletes nothing by itself: `ExpireBySize` does. A ``node_selector`` replaces the old one, and an empty one turns it
     off. It moves no shard. A ``move_after`` of 0, or an empty ``move_to``, turns off both. With them, the service
-    ``tiering`` moves the old shards.
+    ``tiering`` moves the old shards. Each change ends the warning of shards that are far above the shard size, and so
+    does the same ``shard_size``.
 
     Compares: ``mod(rp/P/info)``; for a new name ``mod(name/E1)`` and ``create(name/E2)=0``; for a new default
     ``mod(db/D/info)``.
@@ -184,6 +186,8 @@ class AlterPolicy(Command):
         builder = TransactionBuilder()
         builder.require_mod_revision(keys.policy_info(database.id, policy.id), policy.mod_revision)
         update = self._changed_settings(policy.record)
+        if self.shard_size and list_oversized(policy):
+            update["shard_size"] = self.shard_size  # Even if it is the same, because the write accepts those shards.
         if self.new_name is not None and self.new_name != self.name:
             self._rename(builder, policy, self.new_name)
             update["name"] = self.new_name
@@ -267,7 +271,7 @@ def _describe_effects(context: CommandContext, policy: PolicyView, update: Mappi
     """Returns the notices of a command that changes these fields of a policy."""
     snapshot, database = context.snapshot, policy.database.name
     altered = policy.record.model_copy(update=update)
-    notices = []
+    notices = describe_accepted_shards(policy) if update else []
     if "duration" in update or "group_duration" in update:
         notices += _describe_long_groups(policy, altered, context.now)
     if update.keys() - {"name", "max_size"}:  # Each of the other settings can change the number of shards.

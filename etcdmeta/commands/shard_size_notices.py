@@ -8,11 +8,19 @@ from typing import Final
 
 from etcdmeta.commands.group import choose_new_owners
 from etcdmeta.model import group_lengths
+from etcdmeta.model.byte_sizes import format_exact_size
 from etcdmeta.model.durations import DAY, Duration
 from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.group_lengths import choose_length, find_growth
 from etcdmeta.model.names import format_policy, format_size, pluralize
 from etcdmeta.model.node_preferences import NodePreferences
+from etcdmeta.model.shard_growth import (
+    OVERSIZE_FACTOR,
+    list_oversized,
+    list_recent_groups,
+    list_unmeasured,
+    select_overdue,
+)
 from etcdmeta.model.shares import MAX_OWNERS_PER_GROUP, MAX_SHARDS_PER_GROUP
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.quoting import quote_arguments
@@ -40,15 +48,17 @@ def describe_shard_size(
 def warn_of_shard_sizes(snapshot: Snapshot, now: int) -> list[str]:
     """Returns a warning for each policy whose shard size cannot be kept, as far as the snapshot shows that."""
     policies = [policy for policy in snapshot.policies_with_short_groups() if policy.shard_size]
-    warnings = [
-        warning
-        for policy in policies
-        for warning in _find_obstacles(policy, policy.record, find_growth(policy, now), now)
-    ]
+    warnings = list(filter(None, (_warn_of_policy(policy, now) for policy in policies)))
     if (more := len(warnings) - _MAX_WARNINGS) > 0:
         others = pluralize(more, "other policy", "other policies")
         warnings[_MAX_WARNINGS:] = [f"the shard size of {others} cannot be kept either"]
     return warnings
+
+
+def describe_accepted_shards(policy: PolicyView) -> list[str]:
+    """Returns the notice of a command that changes a policy, and so ends the warning of its oversized shards."""
+    problem = _describe_oversized(policy)
+    return [f"{problem}; they stay as they are, and no screen warns of them from now on"] if problem else []
 
 
 # --- How many shards there will be
@@ -92,10 +102,33 @@ def _describe_forecast(name: str, settings: RetentionPolicy, growth: float | Non
 # --- Why the size is not kept
 
 
+def _warn_of_policy(policy: PolicyView, now: int) -> str:
+    """Returns at most one warning. An obstacle comes first, because it would make further shards too large."""
+    obstacle = next(_find_obstacles(policy, policy.record, find_growth(policy, now), now), "")
+    if obstacle or not (problem := _describe_oversized(policy)):
+        return obstacle
+    option = f"--shard-size {format_exact_size(policy.shard_size)}"
+    accept = f"etcdmeta rp alter {quote_arguments(format_policy(policy.database.name, policy.name), options=option)}"
+    return (
+        f"{problem}; no shard can be divided, so set the size again to accept that: `{accept}`; "
+        "a short --shard-duration during a backfill avoids it"
+    )
+
+
+def _describe_oversized(policy: PolicyView) -> str:
+    if not (sizes := list_oversized(policy)):
+        return ""
+    return (
+        f"{format_policy(policy.database.name, policy.name)} has {pluralize(len(sizes), 'shard')} of up to "
+        f"{format_size(max(sizes))}, over {OVERSIZE_FACTOR} times its shard size of {format_size(policy.shard_size)}"
+    )
+
+
 def _find_obstacles(policy: PolicyView, settings: RetentionPolicy, growth: float | None, now: int) -> Iterator[str]:
     name = format_policy(policy.database.name, settings.name)
     if growth is None:
-        if next(policy.spans_until(now), None) is not None:
+        unmeasured = list_unmeasured(policy.snapshot, (span.id for span in list_recent_groups(policy, now)))
+        if any(select_overdue(policy.snapshot, unmeasured, now)):
             yield (
                 f"the shard size of {name} has no effect, because no node has reported the sizes of its recent shards; "
                 "`etcdmeta help lifecycle` says which nodes do"

@@ -47,3 +47,9 @@ def to_size_setting(value: AnySize | None) -> int | None:
 def format_size_setting(size: int | None) -> str:
     """Formats a size that can be turned off: ``1.0 GiB``, or ``off`` for 0 and None."""
     return format_size(size) if size else "off"
+
+
+def format_exact_size(size: int) -> str:
+    """Formats a size for a command, such as ``1536MiB``. `parse_size` gives the same number."""
+    unit = next((unit for unit in ("TiB", "GiB", "MiB", "KiB") if size % _SIZE_UNITS[unit.lower()] == 0), "")
+    return f"{size // _SIZE_UNITS[unit.lower()]}{unit}"

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final, NamedTuple
 
 from etcdmeta.model.entities import ShardGroup
@@ -90,14 +91,13 @@ class PolicyUsage:
 
 def add_up(groups: Iterable[GroupSize]) -> SizeTotal:
     """Returns the size of these groups together."""
-    return sum((group.size for group in groups), SizeTotal())
+    sizes = [group.size for group in groups]
+    return SizeTotal(sum(size.min_bytes for size in sizes), sum(size.unknown for size in sizes))
 
 
 def measure_usage(policy: PolicyView, now: int, max_size: int = 0) -> PolicyUsage:
     """Measures all live groups of a policy. A ``max_size`` other than 0 replaces that of the policy."""
-    measure = policy.snapshot.least_group_size
-    groups = [GroupSize(span.id, span.start, span.end, measure(span.id)) for span in policy.spans()]
-    groups.sort(key=lambda group: (group.end, group.start, group.id))
+    groups = policy.snapshot.derive_from_sizes(("groups", policy.id), partial(_measure_groups, policy))
     newest = next(policy.spans_until(now), None)
     return PolicyUsage(
         max_size=max_size or policy.max_size,
@@ -105,6 +105,12 @@ def measure_usage(policy: PolicyView, now: int, max_size: int = 0) -> PolicyUsag
         future=[group for group in groups if group.start > now],
         newest_id=None if newest is None else newest.id,
     )
+
+
+def _measure_groups(policy: PolicyView) -> Sequence[GroupSize]:
+    measure = policy.snapshot.least_group_size
+    groups = (GroupSize(span.id, span.start, span.end, measure(span.id)) for span in policy.spans())
+    return sorted(groups, key=lambda group: (group.end, group.start, group.id))
 
 
 def find_oldest_time(policy: PolicyView) -> int | None:

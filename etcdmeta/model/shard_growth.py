@@ -1,11 +1,15 @@
-"""How fast the shards of a policy grow, by the sizes that the nodes have reported."""
+"""How fast the shards of a policy grow, and how large they are, by the sizes that the nodes have reported."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from itertools import chain
 from typing import Final, NamedTuple
 
-from etcdmeta.model.durations import DAY
+from etcdmeta.model.cluster_size import ClusterSize
+from etcdmeta.model.durations import DAY, MINUTE
+from etcdmeta.model.shard_index import ShardRef
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import SERVING_STATUSES
 from etcdmeta.model.timeindex import Span
@@ -16,6 +20,14 @@ _RECENT_TIME: Final = DAY
 
 Without it, three short groups of a quiet night would be followed by a long one, which overflows in the morning.
 """
+OVERSIZE_FACTOR: Final = 4
+"""A shard is *oversized* above this multiple of its policy's shard size.
+
+A full group is truncated after one period of the reports and 11 minutes, which is 3 hours among 1,000 nodes. So a
+shard of the present stays below this factor, unless it grows by more than the size in an hour.
+"""
+_REPORT_PATIENCE: Final = 15 * MINUTE
+"""Three periods of the reports of sizes, in a small cluster."""
 
 
 class LargestShard(NamedTuple):
@@ -24,6 +36,13 @@ class LargestShard(NamedTuple):
     shard_id: int
     size: int
     shard_count: int
+
+
+class UnmeasuredShard(NamedTuple):
+    """A shard of unknown size. ``since``: when its group has begun, and all these owners have begun to serve."""
+
+    since: int
+    node_ids: tuple[int, ...]
 
 
 def find_largest_shard(snapshot: Snapshot, group_id: int) -> LargestShard | None:
@@ -60,3 +79,57 @@ def measure_growth(policy: PolicyView, now: int, least_length: int) -> float | N
             elapsed = min(span.end, now) - span.start
             rates.append(largest.size * largest.shard_count / max(elapsed, least_length))
     return max(rates, default=None)
+
+
+def list_oversized(policy: PolicyView) -> Sequence[int]:
+    """Returns the sizes of the policy's oversized shards.
+
+    Only groups that were created since the policy's last change count. Earlier ones were made for other settings, and
+    no shard can be divided, so they could otherwise keep the cluster degraded for ever.
+    """
+    return policy.snapshot.derive_from_sizes(("oversized", policy.id), partial(_find_oversized, policy))
+
+
+def _find_oversized(policy: PolicyView) -> list[int]:
+    snapshot, limit = policy.snapshot, OVERSIZE_FACTOR * policy.shard_size
+    if not 0 < limit < snapshot.derive_from_sizes("largest", snapshot.largest_copy_size):
+        return []
+    sizes, groups, changed_at = snapshot.size_sums().by_shard, snapshot.tables.groups, policy.mod_revision
+    return [
+        size
+        for _, group_id, shard_id in _list_shards(policy)
+        if (size := sizes.get(shard_id, 0)) > limit and groups[group_id][2] > changed_at  # its create revision
+    ]
+
+
+def _list_shards(policy: PolicyView) -> Iterator[ShardRef]:
+    patterns = policy.snapshot.shard_index().sections.get((policy.database.id, policy.id, False), {})
+    return chain.from_iterable(patterns.values())
+
+
+def list_all_unmeasured(policy: PolicyView) -> Sequence[UnmeasuredShard]:
+    """`list_unmeasured` for all live groups of a policy."""
+    return policy.snapshot.derive_from_sizes(("unmeasured", policy.id), partial(_find_unmeasured, policy))
+
+
+def _find_unmeasured(policy: PolicyView) -> list[UnmeasuredShard]:
+    known = policy.snapshot.size_sums().by_shard
+    group_ids = {group_id for _, group_id, shard_id in _list_shards(policy) if shard_id not in known}
+    return list(list_unmeasured(policy.snapshot, group_ids))
+
+
+def list_unmeasured(snapshot: Snapshot, group_ids: Iterable[int]) -> Iterator[UnmeasuredShard]:
+    """Yields the shards of these groups that have serving owners, none of which has reported a size."""
+    for group_id in group_ids:
+        group = snapshot.group(group_id)
+        for shard in group.shards:
+            owners = list(shard.serving_owners())
+            if owners and all(snapshot.copy_size(shard.id, owner.node_id) is None for owner in owners):
+                since = max([group.start, *(owner.since for owner in owners if owner.since is not None)])
+                yield UnmeasuredShard(since, tuple(owner.node_id for owner in owners))
+
+
+def select_overdue(snapshot: Snapshot, shards: Iterable[UnmeasuredShard], now: int) -> Iterator[UnmeasuredShard]:
+    """Leaves out the shards whose owners may only be waiting for their next reports."""
+    owned_by = now - int(ClusterSize.of(snapshot).report_period(_REPORT_PATIENCE))
+    return (shard for shard in shards if shard.since < owned_by)

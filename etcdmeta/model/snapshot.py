@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
-from typing import NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 from etcdmeta.errors import (
     DatabaseNotFound,
@@ -113,12 +113,12 @@ class Snapshot:
     """
 
     __slots__ = (
+        "_by_sizes",
         "_cache",
         "_capabilities",
         "_cluster",
         "_least_group_sizes",
         "_live",
-        "_size_sums",
         "cached_owner_counts",
         "decoder",
         "restores",
@@ -144,7 +144,8 @@ class Snapshot:
         self._cluster: ClusterRecord | None = None
         self._live: dict[int, bool | None] = {}
         self._capabilities: dict[int, NodeCapabilities] = {}
-        self._size_sums: SizeSums | None = None
+        self._by_sizes: dict[Hashable, Any] = {}
+        """The results of `derive_from_sizes`."""
         self._least_group_sizes: dict[bytes, SizeTotal] = {}
         """By the stored value of the group, which contains its id."""
         self.cached_owner_counts: OwnerCounts | None = None
@@ -159,7 +160,7 @@ class Snapshot:
         new.cached_owner_counts = owner_counts
         old = self.tables
         if tables.groups is old.groups and tables.sizes is old.sizes and tables.databases is old.databases:
-            new._size_sums = self._size_sums
+            new._by_sizes = self._by_sizes
         # Each change of a group leaves an outdated entry, so the entries are given up when they outnumber the groups.
         if tables.sizes is old.sizes and len(self._least_group_sizes) <= 2 * len(tables.groups):
             new._least_group_sizes = self._least_group_sizes
@@ -858,14 +859,22 @@ class Snapshot:
 
         The first call visits every copy. Following snapshots keep the result until a database or a size changes.
         """
-        if self._size_sums is None:
-            policies: dict[Hashable, ShardsByPattern] = {
-                (database_id, policy_id): patterns
-                for (database_id, policy_id, is_deleted), patterns in self.shard_index().sections.items()
-                if not is_deleted and self.tables.policy(database_id, policy_id) is not None
-            }
-            self._size_sums = add_up_sizes(self, policies)
-        return self._size_sums
+        return self.derive_from_sizes("sums", self._add_up_sizes)
+
+    def _add_up_sizes(self) -> SizeSums:
+        policies: dict[Hashable, ShardsByPattern] = {
+            (database_id, policy_id): patterns
+            for (database_id, policy_id, is_deleted), patterns in self.shard_index().sections.items()
+            if not is_deleted and self.tables.policy(database_id, policy_id) is not None
+        }
+        return add_up_sizes(self, policies)
+
+    def derive_from_sizes(self, name: Hashable, compute: Callable[[], T]) -> T:
+        """The result of ``compute``, which following snapshots keep until a database, a group or a size changes."""
+        if name not in self._by_sizes:
+            self._by_sizes[name] = compute()
+        result: T = self._by_sizes[name]
+        return result
 
     def _size_page(self, row: Row, node_id: int, page: int) -> SizePage:
         return self._cache.get(("sizes", node_id, page), row, self.decoder.size_page, row)

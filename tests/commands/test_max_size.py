@@ -378,6 +378,12 @@ def test_a_policy_that_waits_for_the_next_pass_has_no_warning_but_one_that_stays
     assert count_overdue_groups(cluster.snapshot, cluster.now) == 1
 
 
+def test_late_points_between_two_passes_have_no_warning():
+    cluster = make_cluster(400, 400, 300)
+    cluster.now += DAY + 2 * HOUR
+    assert (warn(cluster), expire(cluster)) == ([], [1])
+
+
 def test_a_read_only_cluster_is_named_as_the_cause():
     cluster = make_cluster(400, 400, 400)
     cluster.run(SetReadOnly(read_only=True))
@@ -397,13 +403,16 @@ def test_nodes_that_report_no_sizes_are_named_unless_others_report_their_shards(
     assert warn(cluster) == []
 
 
-def test_a_node_that_has_stopped_reporting_is_named_after_the_longest_period():
-    cluster = make_cluster(1)
+@pytest.mark.parametrize("earlier_sizes", [(), (1,)])
+def test_a_node_that_does_not_report_is_named_after_three_periods(earlier_sizes):
+    cluster = make_cluster(*earlier_sizes)
     cluster.alter_policy(shards_per_group=2)
     cluster.now += DAY
-    report(cluster, cluster.add_group(cluster.now), 1)
+    group = cluster.add_group(cluster.now)
+    cluster.now += 15 * MINUTE
     assert warn(cluster) == []
-    cluster.now += 4 * HOUR + 1
+    report(cluster, group, 1)
+    cluster.now += 1
     (warning,) = warn(cluster)
     assert "does not count 1 shard, for which n1, n2 report no sizes" in warning
 
@@ -436,5 +445,6 @@ def test_the_warnings_of_many_policies_are_counted():
     for name in "abcde":
         cluster.run(CreatePolicy(database="metrics", name=name, duration=Duration(0), replicas=1, max_size=LIMIT))
         cluster.add_group(cluster.now, policy=name)
+    cluster.now += HOUR
     *named, rest = warn(cluster)
     assert (len(named), rest.partition(";")[0]) == (3, "the max size of 2 other policies is not kept either")

@@ -47,6 +47,7 @@ def make_cluster(hourly=None, now=NOON + 20 * MINUTE, **settings):
     if hourly is not None:
         last = cluster.add_group(MONDAY - 1)
         report(cluster, last, hourly * (last.end - last.start) // HOUR)
+        cluster.alter_policy()  # The shard is from before the setting, so it is never oversized.
     cluster.now = now
     return cluster
 
@@ -421,10 +422,40 @@ def test_a_size_without_reports_has_a_warning():
     cluster = make_cluster()
     assert warn_of_shard_sizes(cluster.snapshot, cluster.now) == []
     group = cluster.add_group(cluster.now)
+    cluster.now += 15 * MINUTE
+    assert warn_of_shard_sizes(cluster.snapshot, cluster.now) == [], "the first report may still come"
+    cluster.now += 1
     _, notice = alter(cluster, shard_size=2 * SIZE)
     assert "metrics.autogen has no effect, because no node has reported the sizes" in notice
     assert warn_of_shard_sizes(cluster.snapshot, cluster.now) == [notice]
     report(cluster, group, 0)
+    assert warn_of_shard_sizes(cluster.snapshot, cluster.now) == []
+
+
+def test_oversized_shards_of_a_backfill_are_named_until_they_are_accepted_or_deleted():
+    cluster = make_cluster(hourly=MIB)
+    groups = [cluster.add_group(MONDAY - weeks * WEEK) for weeks in (10, 11, 12)]
+    for group, size in zip(groups, (4 * SIZE, 4 * SIZE + 1, 7 * SIZE), strict=True):
+        report(cluster, group, size)
+    (warning,) = warn_of_shard_sizes(cluster.snapshot, cluster.now)
+    assert warning.startswith("metrics.autogen has 2 shards of up to 6.9 GiB, over 4 times its shard size of 1008 MiB")
+    assert "`etcdmeta rp alter metrics.autogen --shard-size 1008MiB`" in warning
+    cluster.run(DeleteShardGroup(group_id=groups[2].id))
+    (warning,) = warn_of_shard_sizes(cluster.snapshot, cluster.now)
+    assert "has 1 shard of up to 3.9 GiB" in warning
+
+    assert "they stay as they are" in alter(cluster, shard_size=SIZE)[0]
+    assert warn_of_shard_sizes(cluster.snapshot, cluster.now) == []
+    assert not cluster.run(AlterPolicy(database="metrics", name="autogen", shard_size=SIZE)).changed
+    report(cluster, cluster.add_group(MONDAY - 13 * WEEK), 5 * SIZE)
+    (warning,) = warn_of_shard_sizes(cluster.snapshot, cluster.now)
+    assert "has 1 shard of up to 4.9 GiB" in warning
+
+
+@pytest.mark.parametrize("before", [0, 10 * SIZE])
+def test_shards_from_before_the_size_was_set_or_lowered_are_not_oversized(before):
+    cluster = make_cluster(hourly=SIZE // 20, shard_size=before)
+    alter(cluster, shard_size=SIZE)
     assert warn_of_shard_sizes(cluster.snapshot, cluster.now) == []
 
 
@@ -433,5 +464,6 @@ def test_the_warnings_of_many_policies_are_counted():
     for name in "abcde":
         cluster.run(CreatePolicy(database="metrics", name=name, duration=Duration(0), replicas=1, shard_size=SIZE))
         cluster.add_group(cluster.now, policy=name)
+    cluster.now += HOUR
     *named, rest = warn_of_shard_sizes(cluster.snapshot, cluster.now)
     assert (len(named), rest) == (3, "the shard size of 2 other policies cannot be kept either")

@@ -181,8 +181,7 @@ class LimitedCluster(WrittenCluster):
         limit = self.policy.max_size
         self.most = max(self.most, self.size / limit)
         assert self.size <= limit + sum(self._recent_bytes), f"the policy has {self.size / limit:.3f} of its max size"
-        # In the first step, a warning rightly says that no node has reported yet.
-        if self._steps and self._steps % self._warning_steps == 0:
+        if self._steps % self._warning_steps == 0:
             warnings = find_rule_warnings(self.store.latest(), self.now())
             assert not warnings, warnings
 

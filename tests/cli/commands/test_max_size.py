@@ -118,7 +118,7 @@ def test_above_twice_the_max_size_health_asks_for_a_confirmation(etcd_cli, store
     store.alter_policy("d", "autogen", max_size="1GiB", duration="6d")
     report_sizes(store, 500 * MIB)
     health = etcd_cli("health")
-    assert (health.code, "etcdmeta group delete --expired d.autogen" in read_words(health)) == (0, True)
+    assert (health.code, "etcdmeta group delete --expired d.autogen" in read_words(health)) == (10, True)
     assert etcd_cli("check", "--any-version").code == 1
 
     for texts in ((), ("d",)):

@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from tests.report.reported_sizes import report_sizes
+
 pytestmark = pytest.mark.long
 
 
@@ -40,12 +42,21 @@ def test_the_size_is_set_shown_and_turned_off(cli):
     assert list_sizes(cli) == [2**30, None]
 
 
-def test_health_warns_of_a_size_that_cannot_work_without_changing_its_verdict(cli):
+def test_a_backfill_of_huge_shards_degrades_the_cluster_until_the_printed_command_is_run(cli, etcd_store):
+    def judge():
+        return [cli(*line.split()).code for line in ("health --any-version", "shard status", "check --any-version")]
+
     cli("group", "create", "d.autogen", "--at", "now")
-    result = cli("health")
-    assert (result.code, "d.autogen has no effect" in " ".join((result.out + result.err).split())) == (0, True)
-    checked = cli("check", "--any-version")
-    assert (checked.code, "d.autogen has no effect" in checked.out) == (1, True)
+    cli("group", "create", "d.autogen", "--at", "2020-01-01T00:00:00Z")
+    assert judge() == [0, 0, 0], "the first report may still come"
+    report_sizes(
+        etcd_store, 1, {etcd_store.read_consistent().policy("d").group_at(1577836800 * 10**9).shards[0].id: 7 * 2**30}
+    )
+    assert judge() == [10, 10, 1]
+    words = cli("check", "--any-version").out
+    assert "d.autogen has 1 shard of up to 7.0 GiB, over 4 times its shard size of 1.0 GiB" in words
+    assert cli(*words.split("`")[1].split()[1:]).code == 0
+    assert judge() == [0, 0, 0]
 
 
 def test_exports_keep_the_size_or_say_that_they_lose_it(cli, tmp_path):
