@@ -29,7 +29,7 @@ from typing import Any, Self
 from aiohttp import web
 
 from etcdmeta.agent.authorization import CertificateAuthorizer
-from etcdmeta.agent.certificate_expiry import find_expiries, read_file
+from etcdmeta.agent.certificate_expiry import CertificateEnds
 from etcdmeta.agent.certificate_holders import CertificateHolders
 from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.agent.config import SERVICE_CLASSES, AgentConfig, parse_host_port, select_services
@@ -187,7 +187,8 @@ class Agent:
         self._other_etcd: OtherEtcdCheck | None = None
         self._service_names = select_services(config.services)
         self._info = AgentInfo(version=__version__, host=config.host)
-        self._metrics = AgentMetrics(self._info, self._certificate_expiries)
+        self._certificate_ends = CertificateEnds(config.cacert, config.cert, config.key, self._find_served_ends)
+        self._metrics = AgentMetrics(self._info, self._certificate_ends.look)
         self.health = HealthMonitor(self._info, times)
         self._directory: DataDirectory | None = None
         self._gate_file: Path | None = None
@@ -412,6 +413,10 @@ class Agent:
             self._keep_running(DiskWatch.NAME, self._disk_watch.run)
         if config.tls is not None:
             self._load_certificates()
+        if config.data_dir is not None and (config.tls or config.cert or config.cacert):
+            await run_in_thread(self._certificate_ends.look)  # for the first liveness record
+            follow = partial(self._certificate_ends.follow, self._times.problem_look)
+            self._keep_running("following the certificates", follow)
         if config.metrics_listen is not None:
             await self._open_http_port(*parse_host_port(config.metrics_listen))
         if config.data_dir is not None:
@@ -684,6 +689,7 @@ class Agent:
                 problem_interval=self._times.problem_look,
                 jobs=lambda: tuple(job.make_report() for job in self._job_services),
                 probes=self._report_probes,
+                certificate=lambda: self._certificate_ends.first,
             )
             heartbeat.start()
             self._keep_running("staying a member", partial(self._stay_member, membership))
@@ -783,11 +789,8 @@ class Agent:
         """The results of probes, for the heartbeat. Only a subclass that uses the port between nodes has any."""
         return None
 
-    def _certificate_expiries(self) -> dict[str, float]:
-        served = {} if self._certificates is None else self._certificates.expiries()
-        cert, cacert = find_expiries(read_file(self.config.cert), read_file(self.config.cacert))
-        ends = served | {"cert": cert, "cacert": cacert}
-        return {setting: end for setting, end in ends.items() if end is not None}
+    def _find_served_ends(self) -> dict[str, int]:
+        return {} if self._certificates is None else self._certificates.expiries()
 
     def _on_database_state(self, state: DatabaseState) -> None:
         self._info.database = state

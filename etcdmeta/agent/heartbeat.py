@@ -43,6 +43,7 @@ from etcdmeta.errors import (
     StoreClosed,
 )
 from etcdmeta.model.backoff import backoff_delay
+from etcdmeta.model.certificates import FirstEnd
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import (
@@ -122,6 +123,7 @@ class Heartbeat:
         problem_interval: float = math.inf,
         jobs: Callable[[], tuple[JobReport, ...]] = tuple,
         probes: Callable[[], ProbeReport | None] = lambda: None,
+        certificate: Callable[[], FirstEnd] = FirstEnd,
     ) -> None:
         """Arguments:
 
@@ -141,6 +143,7 @@ class Heartbeat:
           ``problem_interval`` seconds, and reports a new or ended one as often.
         - ``jobs``: like ``problems``, for the jobs of the node's program.
         - ``probes``: the same for its part in finding unreachable nodes.
+        - ``certificate``: the same for the first of its certificates to expire.
 
         Raises `ConfigurationInvalid` if ``ttl`` is out of range.
         """
@@ -189,6 +192,7 @@ class Heartbeat:
         self._problem_interval = problem_interval
         self._jobs = jobs
         self._probes = probes
+        self._certificate = certificate
 
         self._live_since = 0  # nanoseconds since 1970; 0 while this process does not hold the key
         self._schedule = ReportSchedule()
@@ -454,7 +458,7 @@ class Heartbeat:
         if urgency is Urgency.AT_ONCE:
             return Pace()
         pause = self._ttl / 2
-        if has_other_problems(stored, record) or (stored.jobs, stored.probes) != (record.jobs, record.probes):
+        if has_other_problems(stored, record) or _pick_prompt_reports(stored) != _pick_prompt_reports(record):
             pause = min(pause, self._problem_interval)
         is_clock_old = bool(stored.clock) and now >= self._schedule.reported_at + MAX_UPDATE_INTERVAL_SECONDS
         if record.clock:  # Few nodes have one in their records, so they need no turns.
@@ -517,7 +521,7 @@ class Heartbeat:
     def _build_record(self, since: int, interruptions: tuple[int, ...]) -> Liveness:
         """``since``: when the node became live, in nanoseconds since 1970."""
         freshness = self._store.freshness()
-        database = self._database()
+        database, certificate = self._database(), self._certificate()
         # The report comes before the clock, because an answer must have a time from after its question.
         clock_report = None if self._cluster_clock is None else self._cluster_clock.make_report()
         return Liveness(
@@ -548,6 +552,8 @@ class Heartbeat:
             reports_jobs=True,  # release 0.7.0 looks for it
             jobs=self._jobs(),
             probes=self._probes(),
+            certificate_end=certificate.time,
+            certificate_setting=certificate.setting,
         )
 
     def _reports_time(self) -> bool:
@@ -582,6 +588,11 @@ def check_not_removed(snapshot: Snapshot, node_id: int) -> None:
             rule="the id of a removed node is never used again",
             remedy="to join as a new node, empty the data directory; save its shards first, which may be a last copy",
         )
+
+
+def _pick_prompt_reports(record: Liveness) -> tuple[object, ...]:
+    """The fields that are reported as promptly as problems, even with a long TTL."""
+    return record.jobs, record.probes, record.certificate_end
 
 
 def _decode_liveness(kv: RawKeyValue, node_id: int) -> Liveness | None:

@@ -75,8 +75,8 @@ def outcome_label(error: BaseException | None) -> str:
 class AgentMetrics(Collector):
     """All metrics of one agent, in a registry of their own. The agent's state is read at each scrape."""
 
-    def __init__(self, info: AgentInfo, expiries: Callable[[], Mapping[str, float]] = dict) -> None:
-        """``expiries``: returns when the certificates expire, in seconds since 1970, by the name of their setting."""
+    def __init__(self, info: AgentInfo, expiries: Callable[[], Mapping[str, int]] = dict) -> None:
+        """``expiries``: returns when the certificates expire, in nanoseconds since 1970, by their settings."""
         self.registry = CollectorRegistry(auto_describe=False)
         self.commands = Histogram(
             "etcdmeta_command_seconds",
@@ -126,7 +126,8 @@ class AgentMetrics(Collector):
         yield gauge("start_time_seconds", "Time at which the agent started.", info.started / 1e9)
         yield gauge("node_id", "Id of the agent's node; 0: it has none.", info.node_id)
         text = "When the certificate in each setting expires."
-        yield gauge("certificate_expiry_timestamp_seconds", text, self._expiries(), "setting")
+        expiries = {setting: end / 1e9 for setting, end in self._expiries().items()}
+        yield gauge("certificate_expiry_timestamp_seconds", text, expiries, "setting")
         yield gauge("streams", "Open streams of all clients.", status.streams)
         yield gauge("requests_in_flight", "Unary requests in progress.", status.requests)
         yield counter("bytes_sent", "Size of messages sent to clients, before encryption.", info.bytes_sent)

@@ -20,11 +20,10 @@ from typing import Any, NamedTuple
 
 import grpc
 
-from etcdmeta.agent.certificate_expiry import find_expiries
 from etcdmeta.consensus.channels import file_stamps
 from etcdmeta.consensus.tls_files import load_authority, load_certificate
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
-from etcdmeta.model.certificates import Signing, list_certificates, read_host_names, read_signing
+from etcdmeta.model.certificates import Signing, find_ends, list_certificates, read_host_names, read_signing
 from etcdmeta.quoting import quote_path
 from etcdmeta.store.file_modes import KUBERNETES_REMEDY
 
@@ -129,8 +128,8 @@ class ServerCertificates:
         self.reload(only_changed=True)
         return self._mutual_tls
 
-    def expiries(self) -> dict[str, float | None]:
-        """By setting; see `find_expiries`. They are those of the next handshake, even if the files are unusable now."""
+    def expiries(self) -> dict[str, int]:
+        """By setting; see `find_ends`. They are those of the next handshake, even if the files are unusable now."""
         self.reload(only_changed=True)
         return self._expiries
 
@@ -171,8 +170,7 @@ class ServerCertificates:
         self._context, self._mutual_tls, self._cluster_issuers = https, MutualTls(server, client), issuers
         self._own.add(own)
         self.host_names = read_host_names(chain)
-        self._expiries = dict(zip(("tls-cert", "tls-client-ca"), find_expiries(chain, of_cluster), strict=True))
-        self._expiries["tls-user-ca"] = find_expiries(chain, of_users)[1]
+        self._expiries = find_ends({"tls-cert": chain}, {"tls-client-ca": of_cluster, "tls-user-ca": of_users})
         authorities = b"\n".join(filter(None, (of_cluster, of_users)))
         return grpc.ssl_server_certificate_configuration([(key, chain)], authorities or None)
 

@@ -13,7 +13,7 @@ import grpc
 
 from etcdmeta.errors import ConfigurationInvalid, InvalidAddress, Unavailable
 from etcdmeta.model.backoff import backoff_delay
-from etcdmeta.model.certificates import read_validities
+from etcdmeta.model.certificates import FirstEnd, find_ends, find_first_end, read_validities
 from etcdmeta.model.names import is_loopback, mask_passwords, split_list
 from etcdmeta.model.outages import Silence, no_leader, note_silence, timed_out
 from etcdmeta.model.times import format_time
@@ -168,6 +168,14 @@ class ClientTls:
                 message = f"the {name} certificate {path} {state}"
                 return Unavailable(message, value=endpoint, rule=VALIDITY_RULE, remedy=f"renew {path}, {CHECK_CLOCK}")
         return None
+
+    def read_first_end(self) -> FirstEnd:
+        """When the first of the certificates expires. Nothing if a file cannot be read, which each call reports."""
+        try:
+            ca, cert = (_read_pem_file(path) or b"" for path in (self.ca, self.cert))
+        except ConfigurationInvalid:
+            return FirstEnd()
+        return find_first_end(find_ends({"cert": cert}, {"cacert": ca}))
 
     def stamp(self) -> tuple[tuple[int, int], ...]:
         """See `file_stamps`."""

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 from typing import NamedTuple
 
-from etcdmeta.model.durations import SECOND
+from etcdmeta.model.durations import DAY, SECOND
+from etcdmeta.model.times import MAX_TIME
 
+_EXPIRY_NOTICE = 21 * DAY
 _SEQUENCE, _UTC_TIME, _DNS_NAME, _EXTENSIONS = 0x30, 0x17, 0x82, 0xA3
 _ALTERNATIVE_NAMES = bytes.fromhex("551d11")  # the id 2.5.29.17
 _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----([^-]+)-")
@@ -21,6 +23,17 @@ class Validity(NamedTuple):
 
     not_before: int
     not_after: int
+
+
+class FirstEnd(NamedTuple):
+    """When the first of some certificates expires, and the setting that names its file. 0 if there is none."""
+
+    time: int = 0
+    setting: str = ""
+
+    def is_near(self, now: int) -> bool:
+        """Whether the certificate must be renewed: it has expired, or will within three weeks."""
+        return 0 < self.time < now + _EXPIRY_NOTICE
 
 
 class Signing(NamedTuple):
@@ -50,6 +63,24 @@ def read_validities(pem: bytes) -> list[Validity]:
             not_before, not_after = (_parse_time(*element) for element in _split_der(validity))
             found.append(Validity(not_before, not_after))
     return found
+
+
+def find_ends(chains: Mapping[str, bytes], authorities: Mapping[str, bytes]) -> dict[str, int]:
+    """When PEM files expire, by their settings. One without a certificate is left out.
+
+    A chain ends with its first link. A file of authorities often holds retired ones, so it ends with its last.
+    """
+    return {
+        setting: choose(validity.not_after for validity in validities)
+        for files, choose in ((chains, min), (authorities, max))
+        for setting, pem in files.items()
+        if (validities := read_validities(pem))
+    }
+
+
+def find_first_end(ends: Mapping[str, int]) -> FirstEnd:
+    """The earliest of `find_ends`. It fits a record, although a certificate without an end has the year 9999."""
+    return min((FirstEnd(min(max(end, 1), MAX_TIME), setting) for setting, end in ends.items()), default=FirstEnd())
 
 
 def read_host_names(pem: bytes) -> frozenset[str]:

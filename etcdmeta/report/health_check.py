@@ -17,6 +17,7 @@ from etcdmeta.report.hold_notices import summarise_hold
 from etcdmeta.report.shard_status import ShardFilter, StatusView, describe_cache_problem, evaluate_current_shards
 from etcdmeta.report.shard_troubles import count_shard_troubles, count_troubled_shards
 from etcdmeta.report.trouble_kinds import TroubleKind as Kind
+from etcdmeta.report.troubles import find_expiries
 from etcdmeta.report.verdicts import Trouble, list_warnings, tolerate
 
 if TYPE_CHECKING:
@@ -57,6 +58,8 @@ def collect_health(
         steps = [Advice(remark=f"Check --cluster and --endpoints; {IF_CLUSTER_WAS_LOST}.")]
         steps.append(Advice("etcdmeta cluster init", "only if it is new"))
         of_cluster = [Trouble.of(Kind.NO_CLUSTER, repr(store.cluster_name), steps=steps)]
+    if tls := getattr(store.strategy, "tls", None):  # An agent's own store has none, but its node reports the same.
+        of_cluster += find_expiries({0: tls.read_first_end()}, time.time_ns())
     troubles = join_troubles(find_etcd_troubles(found, quota, any_version=any_version), of_cluster)
     troubles = tolerate(troubles) if lenient else troubles
     return replace(found, warnings=list_warnings(troubles)), troubles

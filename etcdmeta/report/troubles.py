@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
 from etcdmeta.commands.max_size_notices import warn_of_max_sizes
 from etcdmeta.commands.node_selector_notices import warn_of_node_selectors
 from etcdmeta.commands.shard_size_notices import warn_of_shard_sizes
+from etcdmeta.model.certificates import FirstEnd
 from etcdmeta.model.entities import MAX_NAMED_IDS, NodeProblem
 from etcdmeta.model.expiry import classify_expired
 from etcdmeta.model.names import name_nodes, pluralize
@@ -17,6 +18,7 @@ from etcdmeta.model.other_etcd import find_etcd_split, find_move_away
 from etcdmeta.model.releases import can_upgrade, find_too_old_agents, name_agents
 from etcdmeta.model.shard_statuses import ShardStatuses
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.times import format_time
 from etcdmeta.placement.overdue_moves import find_overdue_moves
 from etcdmeta.report.advice import SEE_SHARDS, Advice
 from etcdmeta.report.busy_nodes import find_busy_troubles
@@ -112,10 +114,24 @@ def _find_node_troubles(snapshot: Snapshot, nodes: NodeCounts, now: int) -> Iter
         yield Trouble.of(Kind.FLAPPING, name_nodes(flapping), steps=partial(advise_on_flapping, snapshot, flapping))
     yield from find_busy_troubles(nodes.busy_items)
     yield from (Trouble.of(Kind.CLOCK, words) for words in describe_clocks(nodes.clock_offsets))
+    records = filter(None, map(snapshot.liveness, snapshot.tables.live_node_ids))
+    yield from find_expiries({r.node_id: FirstEnd(r.certificate_end, r.certificate_setting) for r in records}, now)
     if nodes.unchecked_databases:
         yield Trouble.of(Kind.NO_DATABASE_CHECK, name_nodes(nodes.unchecked_databases))
     if nodes.insecure:
         yield Trouble.of(Kind.INSECURE, name_nodes(nodes.insecure))
+
+
+def find_expiries(ends: Mapping[int, FirstEnd], now: int) -> Iterator[Trouble]:
+    """``ends``: by node id; 0 stands for this client. Nodes with the same setting and state share a trouble."""
+    due: dict[tuple[bool, str], list[int]] = {}
+    for node_id in sorted((each for each in ends if ends[each].is_near(now)), key=ends.__getitem__):
+        due.setdefault((ends[node_id].time < now, ends[node_id].setting), []).append(node_id)
+    for (is_over, setting), node_ids in due.items():
+        first, holder = format_time(ends[node_ids[0]].time), name_nodes(node_ids) if node_ids[0] else "this client"
+        kind = Kind.CERTIFICATE_EXPIRED if is_over else Kind.CERTIFICATE_EXPIRES
+        renew = Advice("etcdmeta help production", "says how to renew a certificate")
+        yield Trouble.of(kind, f"{setting} of {holder}, {'first ' * (len(node_ids) > 1)}at {first}", steps=[renew])
 
 
 def _find_plan_troubles(found: Sequence[PlanTrouble]) -> Iterator[Trouble]:

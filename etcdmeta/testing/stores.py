@@ -146,7 +146,7 @@ _OPENSSL_TIMEOUT_SECONDS = 30.0
 def make_certificates(directory: Path, *, common_name: str = "etcdmeta-test") -> TlsFiles:
     """Create a certificate authority, and a certificate for an etcd on 127.0.0.1 and localhost and for its clients.
 
-    They are valid for two days. Raises FileNotFoundError if openssl is not installed, and subprocess.CalledProcessError
+    They are valid for a year. Raises FileNotFoundError if openssl is not installed, and subprocess.CalledProcessError
     if it fails.
     """
     directory.mkdir(parents=True, exist_ok=True)
@@ -160,13 +160,13 @@ def make_certificates(directory: Path, *, common_name: str = "etcdmeta-test") ->
     )
     new_key = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
     _openssl(
-        *("req", "-x509", *new_key, "-keyout", str(ca_key), "-out", str(ca), "-days", "2"),
+        *("req", "-x509", *new_key, "-keyout", str(ca_key), "-out", str(ca), "-days", "365"),
         *("-subj", "/CN=etcdmeta test authority"),
     )
     _openssl("req", *new_key, "-keyout", str(key), "-out", str(request), "-subj", f"/CN={common_name}")
     _openssl(
         *("x509", "-req", "-in", str(request), "-CA", str(ca), "-CAkey", str(ca_key), "-CAcreateserial"),
-        *("-out", str(cert), "-days", "2", "-extfile", str(extensions)),
+        *("-out", str(cert), "-days", "365", "-extfile", str(extensions)),
     )
     return TlsFiles(ca=ca, cert=cert, key=key)
 

@@ -34,18 +34,18 @@ class Authority:
     def pem(self) -> bytes:
         return self._ca.cert_pem.bytes()
 
-    def client(self, *names: str, common_name: str | None = None, expired: bool = False) -> Certificate:
-        """Issues a certificate with these alternative names. trustme requires at least one."""
+    def client(self, *names: str, common_name: str | None = None, expired: bool = False, days: int = 90) -> Certificate:
+        """Issues a certificate with these alternative names, that ends in ``days``. trustme requires a name."""
         leaf = self._ca.issue_cert(
             *(names or ("unnamed.example",)),
             common_name=common_name,
             not_before=datetime.now(UTC) - timedelta(days=2),
-            not_after=datetime.now(UTC) + timedelta(days=-1 if expired else 1),
+            not_after=datetime.now(UTC) + timedelta(days=-1 if expired else days),
         )
         return _certificate(leaf)
 
-    def server(self, *, expired: bool = False) -> Certificate:
-        return self.client("127.0.0.1", "localhost", expired=expired)
+    def server(self, *, expired: bool = False, days: int = 90) -> Certificate:
+        return self.client("127.0.0.1", "localhost", expired=expired, days=days)
 
     def intermediate(self) -> Authority:
         """Creates an intermediate authority that this one has signed."""

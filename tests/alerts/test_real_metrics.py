@@ -8,7 +8,6 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from etcdmeta import MetaStore, admin
 from etcdmeta.agent import Agent, AgentConfig
-from etcdmeta.agent.certificate_expiry import find_expiries
 from etcdmeta.agent.metrics import AgentMetrics
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.agent.times import AgentTimes
@@ -174,17 +173,9 @@ def test_expiry_is_that_of_the_certificate_in_use(etcd_cluster, etcd_store, tmp_
             (samples,) = (family.samples for family in families if "certificate" in family.name)
             return {s.labels["setting"]: min(99, round((s.value - time.time()) / 86400)) for s in samples}
 
-        assert days_left() == {"tls-cert": -1, "tls-client-ca": 99, "tls-user-ca": 99, "cert": 1}
+        assert days_left() == {"tls-cert": -1, "tls-client-ca": 99, "tls-user-ca": 99, "cert": 90}
         renewed = authority.server()
         certs.replace(tls.cert, renewed.cert)
         assert days_left()["tls-cert"] == -1, "the key does not fit yet"
         certs.replace(tls.key, renewed.key)
-        assert days_left()["tls-cert"] == 1
-
-
-def test_a_chain_ends_with_its_first_link_and_retired_authorities_do_not_count():
-    authority = certs.Authority()
-    valid, expired = authority.client().cert, certs.Authority().client(expired=True).cert
-    chain_end, authority_end = find_expiries(valid + expired, expired + authority.pem)
-    assert chain_end < time.time() < authority_end
-    assert find_expiries(b"", valid[:90] + valid[-90:]) == (None, None)
+        assert days_left()["tls-cert"] == 90

@@ -3,14 +3,24 @@ from datetime import UTC, datetime
 import trustme
 
 from etcdmeta.consensus.channels import ClientTls
-from etcdmeta.model.certificates import read_host_names, read_validities
+from etcdmeta.model.certificates import find_ends, find_first_end, read_host_names, read_validities
+from etcdmeta.model.times import MAX_TIME
+
+
+def issue(*years):
+    start, end = (datetime(year, 1, 1, tzinfo=UTC) for year in years)
+    return trustme.CA().issue_cert("a.example", not_before=start, not_after=end).cert_chain_pems[0].bytes()
+
+
+def test_a_chain_ends_with_its_first_link_and_retired_authorities_do_not_count():
+    past, endless = issue(2000, 2001), issue(2000, 9999)
+    ends = find_ends({"cert": endless + past, "damaged": past[:90] + past[-90:]}, {"cacert": past + endless, "no": b""})
+    assert ends.keys() == {"cert", "cacert"}
+    assert find_first_end(ends) == (datetime(2001, 1, 1, tzinfo=UTC).timestamp() * 10**9, "cert")
+    assert find_first_end({"cacert": ends["cacert"]}) == (MAX_TIME, "cacert"), "the year 9999 fits no record"
 
 
 def test_a_client_names_the_certificate_that_is_not_valid_now(tmp_path):
-    def issue(*years):
-        start, end = (datetime(year, 1, 1, tzinfo=UTC) for year in years)
-        return trustme.CA().issue_cert("a.example", not_before=start, not_after=end).cert_chain_pems[0].bytes()
-
     past, valid, future = issue(2000, 2001), issue(2000, 2200), issue(2199, 2200)
     ca, cert = tmp_path / "ca", tmp_path / "cert"
     for authorities, chain, message in [

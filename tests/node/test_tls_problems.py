@@ -119,7 +119,7 @@ def test_the_screens_name_certificates_until_the_files_are_renewed(rig, tmp_path
     write(folder, authority.server(expired=True), authority.pem)
     with pytest.raises(NotAcknowledged, match=HANGS_UP):
         asker.write(shard.database, make_points(1), timeout=1)
-    wait_for_screen(rig, "health", 10, HANGS_UP, "--tls-client-ca", f"n{asker.node_id} cannot reach n{owner.node_id}")
+    wait_for_screen(rig, "health", 11, HANGS_UP, "--tls-client-ca", f"n{asker.node_id} cannot reach n{owner.node_id}")
 
     write(folder, authority.server(), authority.pem)
     wait_for_problems(rig)
@@ -135,6 +135,6 @@ def test_a_node_whose_certificate_has_expired_is_unreachable_and_may_be_stopped(
     expired.stop()
     with patch("etcdmeta.dataplane.base_node.check_own_certificate"):  # Open connections would outlast the certificate.
         rig.make_successor(expired).start()
-    wait_for_screen(rig, "health", 10, f"unreachable: n{expired.node_id}", "certificate has expired")
+    wait_for_screen(rig, "health", 11, f"unreachable: n{expired.node_id}", "certificate has expired")
     rig.do(f"node ok-to-stop {expired.node_id} --wait")
     assert rig.run(f"node ok-to-stop {partner.node_id}").code == 4

@@ -59,7 +59,8 @@ class AgentStrategy(Strategy):
         node: Callable[[], pb.NodeIdentity] | None = None,
     ) -> None:
         parsed = parse_agents(endpoints, secure=any((ca, cert, key)))
-        self._transport = AgentTransport(parsed, ClientTls(ca, cert, key), own_address, tokens)
+        self.tls = ClientTls(ca, cert, key)
+        self._transport = AgentTransport(parsed, self.tls, own_address, tokens)
         self._node = node
         self._is_agent = own_address is not None
 

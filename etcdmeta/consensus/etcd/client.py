@@ -148,7 +148,8 @@ class EtcdStrategy(Strategy):
                 remedy="give both, or neither if a client certificate identifies the user",
             )
         self._given = parse_endpoints(endpoints, secure=any((ca, cert, key)))
-        self._transport = EtcdTransport(self._given, ClientTls(ca, cert, key), user, password)
+        self.tls = ClientTls(ca, cert, key)
+        self._transport = EtcdTransport(self._given, self.tls, user, password)
         self._sync: MemberSync | None = None
         self.supervisor = self._transport.supervisor
 
