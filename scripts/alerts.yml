@@ -2,6 +2,8 @@
 # Give each cluster a job of its own, with only its agents in it, and a name that begins with "etcdmeta".
 # One cause gives one alert: each `unless` leaves out what another alert, or a maintenance period, explains.
 # A summary looks the node of an agent up, because a label that came and went would restart the alert.
+# Each alert names its row of etcdmeta's table of troubles in the label "trouble", and its summary has that row's
+# wording. scripts/gen-alerts copies the severities from there, and writes the list in EtcdmetaOtherTrouble.
 # To check them: promtool check rules alerts.yml
 groups:
   - name: etcdmeta
@@ -62,10 +64,11 @@ groups:
           or prometheus_sd_discovered_targets{name="scrape", config=~"etcdmeta.*"} == 0)
         for: 2m
         labels:
+          trouble: no-metrics
           severity: critical
         annotations:
-          summary: "Prometheus reads no agent of {{ or $labels.job \"any cluster\" }}, so no other alert can fire"
-          description: "The agents are down, a firewall blocks their HTTP port, or they refuse the name in the URL with status 421. Try the URL with curl on the machine of Prometheus."
+          summary: "Prometheus reads no agent of {{ or $labels.job `any cluster` }}"
+          description: "No other alert can fire. The agents are down, a firewall blocks their HTTP port, or they refuse the name in the URL with status 421. Try the URL with curl on the machine of Prometheus."
       - alert: EtcdmetaStaleData
         expr: >-
           etcdmeta_cache_age_seconds > 60
@@ -73,9 +76,10 @@ groups:
           unless on (job, instance) (etcdmeta_state{state=~"cold|syncing"} == 1 or etcdmeta_problem{reason!="UNAVAILABLE"})
         for: 1m
         labels:
-          severity: warning
+          trouble: not-current
+          severity: unknown
         annotations:
-          summary: "{{ $labels.instance }} serves metadata that is {{ $value | humanizeDuration }} old"
+          summary: "not current: {{ $labels.instance }} serves metadata that is {{ $value | humanizeDuration }} old"
           description: "It gets changes neither from etcd nor from another agent. See `etcdmeta agent status` and `etcdmeta health`."
       - alert: EtcdmetaNotServing
         expr: >-
@@ -83,6 +87,7 @@ groups:
           unless on (job, instance) instance:etcdmeta_excused
         for: 2m
         labels:
+          trouble: agent-without-data
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has no metadata yet"
@@ -93,6 +98,7 @@ groups:
           unless on (job, instance) instance:etcdmeta_cut_off
         for: 15m
         labels:
+          trouble: agent-note
           severity: info
         annotations:
           summary: "{{ $labels.instance }} gets its data from another agent"
@@ -105,22 +111,33 @@ groups:
           unless on (job) job:etcdmeta_unsettled
         for: 5m
         labels:
-          severity: warning
+          trouble: cache-fails
+          severity: critical
         annotations:
-          summary: "{{ $labels.instance }}: {{ $labels.reason }}"
+          summary: "the metadata cannot be read: {{ $labels.reason }} at {{ $labels.instance }}"
           description: "`etcdmeta agent status` explains the problem, and `etcdmeta health` shows the next step."
+      - alert: EtcdmetaAllNodesDown
+        expr: max by (job) (etcdmeta_cluster_trouble{trouble="all-nodes-down"}) unless on (job) job:etcdmeta_unsettled
+        for: 1m
+        labels:
+          trouble: all-nodes-down
+          severity: critical
+        annotations:
+          summary: "all nodes are down: no agent of a node runs, or no database does"
+          description: "`etcdmeta health` shows the nodes, and which one to start first."
       # In a large cluster only a few agents name the nodes. The second part fires if Prometheus reads none of them.
       # The same goes for EtcdmetaDatabaseDown.
       - alert: EtcdmetaNodeDown
         expr: >-
           (max by (job, node) (etcdmeta_node_down unless etcdmeta_maintenance_end_timestamp_seconds)
           or on (job) job:etcdmeta_nodes_without_agent)
-          unless on (job) job:etcdmeta_unsettled
+          unless on (job) (job:etcdmeta_unsettled or etcdmeta_cluster_trouble{trouble="all-nodes-down"})
         for: 1m
         labels:
-          severity: critical
+          trouble: node-down
+          severity: warning
         annotations:
-          summary: "{{ if $labels.node }}node {{ $labels.node }} is down{{ else }}database nodes are down: {{ $value }}{{ end }}"
+          summary: "node down: {{ if $labels.node }}node {{ $labels.node }}{{ else }}{{ $value }} of them{{ end }}"
           description: "`etcdmeta node list` shows the nodes, `etcdmeta shard status` the affected shards."
       - alert: EtcdmetaNotLive
         expr: >-
@@ -128,27 +145,34 @@ groups:
           unless on (job, instance) instance:etcdmeta_cut_off
         for: 1m
         labels:
+          trouble: agent-problem
           severity: warning
         annotations:
           summary: "{{ $labels.instance }}{{ with printf `instance:etcdmeta_node_id{job=%q,instance=%q} > 0` $labels.job $labels.instance | query }} (node {{ . | first | value | printf `%.0f` }}){{ end }} does not hold its node's lease"
           description: "Other nodes consider its node down."
       # A node that flaps is often down for a moment, so only an alert that fires takes this one's place.
+      # The second part is for a node that keeps restarting, whose own counter begins at 0 each time.
       - alert: EtcdmetaFlapping
         expr: >-
           round(increase(etcdmeta_lease_losses_total[10m])) >= 3
           and increase(etcdmeta_lease_losses_total[5m]) > 0
           unless on (job, instance) max_over_time(instance:etcdmeta_in_maintenance[5m])
-          unless on (job, instance) (instance:etcdmeta_node_down and on (job) ALERTS{alertname="EtcdmetaNodeDown", alertstate="firing"})
+          unless on (job, instance) (instance:etcdmeta_node_down and on (job) ALERTS{alertname=~"Etcdmeta(Node|AllNodes)Down", alertstate="firing"})
           unless on (job) max_over_time(job:etcdmeta_unsettled[5m])
+          or max by (job) (max_over_time(etcdmeta_cluster_trouble{trouble="flapping"}[2m]))
+          unless on (job) (round(increase(etcdmeta_lease_losses_total[15m])) >= 3
+          or max_over_time(job:etcdmeta_unsettled[12m]))
         labels:
+          trouble: flapping
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }}{{ with printf `instance:etcdmeta_node_id{job=%q,instance=%q} > 0` $labels.job $labels.instance | query }} (node {{ . | first | value | printf `%.0f` }}){{ end }} lost its lease about {{ $value }} times in ten minutes"
-          description: "The machine may be paused or overloaded, or its connection to etcd unreliable."
+          summary: "flapping: {{ if $labels.instance }}{{ $labels.instance }}{{ with printf `instance:etcdmeta_node_id{job=%q,instance=%q} > 0` $labels.job $labels.instance | query }} (node {{ . | first | value | printf `%.0f` }}){{ end }} lost its lease about {{ $value }} times in ten minutes{{ else }}a node keeps restarting{{ end }}"
+          description: "`etcdmeta health` names the node. Its process may crash, its machine may be paused or overloaded, or its connection to etcd unreliable."
       - alert: EtcdmetaClockWrong
         expr: max by (job, node) (last_over_time(etcdmeta_clock_offset_seconds[90s]))
         for: 2m
         labels:
+          trouble: clock
           severity: warning
         annotations:
           summary: "the clock of node {{ $labels.node }} differs from the other nodes by {{ $value | humanizeDuration }}"
@@ -163,6 +187,7 @@ groups:
           unless on (job) max_over_time(job:etcdmeta_unsettled[3m])
         for: 10m
         labels:
+          trouble: agent-problem
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} keeps switching between etcd members or agents"
@@ -172,15 +197,17 @@ groups:
           and sum by (job, instance) (increase(etcdmeta_relists_total[5m])) > 0
           unless on (job) max_over_time(job:etcdmeta_unsettled[5m])
         labels:
+          trouble: agent-problem
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} read the complete metadata about {{ $value }} times in half an hour"
       - alert: EtcdmetaQuarantine
         expr: max by (job) (etcdmeta_quarantined_records) > 0
         labels:
-          severity: warning
+          trouble: unreadable-records
+          severity: critical
         annotations:
-          summary: "agents cannot decode {{ $value }} records"
+          summary: "{{ $value }} records cannot be decoded"
           description: "A newer version has written them, or they are damaged. They are kept, and commands do not change them. `etcdmeta shard status` lists them."
       # The parts: any incident; one before the first scrape.
       - record: instance_outcome:etcdmeta_recent_incidents
@@ -197,6 +224,7 @@ groups:
           unless on (job, instance) max_over_time(etcdmeta_cache_age_seconds[6m]) > 5)
         for: 1m
         labels:
+          trouble: agent-problem
           severity: warning
         annotations:
           summary: "{{ $labels.instance }}: the outcome of some commands is unknown"
@@ -207,6 +235,7 @@ groups:
           unless on (job, instance) instance:etcdmeta_cut_off
         for: 10m
         labels:
+          trouble: agent-problem
           severity: warning
         annotations:
           summary: "{{ $labels.instance }}: 1 % of the commands take more than a second"
@@ -218,6 +247,7 @@ groups:
           unless on (job, instance) instance:etcdmeta_cut_off
         for: 5m
         labels:
+          trouble: agent-problem
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} lacks {{ $value }} commits that other agents had three minutes ago"
@@ -230,6 +260,7 @@ groups:
           unless on (job, service) (etcdmeta_service_has_leader == 1 unless on (job, instance) instance:etcdmeta_cut_off)
         for: 5m
         labels:
+          trouble: node-problem
           severity: warning
         annotations:
           summary: "no agent runs the service {{ $labels.service }}"
@@ -240,6 +271,7 @@ groups:
           unless on (job) job:etcdmeta_unsettled
         for: 5m
         labels:
+          trouble: node-problem
           severity: warning
         annotations:
           summary: "the service {{ $labels.service }} keeps failing"
@@ -254,6 +286,7 @@ groups:
           unless on (job) job:etcdmeta_unsettled
         for: 1h
         labels:
+          trouble: agent-problem
           severity: warning
         annotations:
           summary: "the service {{ $labels.service }} needs an operator for {{ $value }} items"
@@ -265,9 +298,10 @@ groups:
           unless on (job) (job:etcdmeta_unsettled or etcdmeta_held == 1)
         for: 5m
         labels:
+          trouble: job-fails
           severity: warning
         annotations:
-          summary: "no node runs the job {{ $labels.name }}"
+          summary: "the job {{ $labels.name }} runs on no node"
           description: "It needs a live node that has the job and is connected to etcd. See `etcdmeta agent status`."
       # A failing job moves from node to node, and has no leader for some seconds in between.
       - alert: EtcdmetaJobFails
@@ -278,6 +312,7 @@ groups:
           unless on (job) (job:etcdmeta_unsettled or etcdmeta_read_only == 1)
         for: 5m
         labels:
+          trouble: job-fails
           severity: warning
         annotations:
           summary: "the job {{ $labels.name }} keeps failing"
@@ -286,9 +321,10 @@ groups:
         expr: max by (job, name) (etcdmeta_job_overdue) == 1 unless on (job) job:etcdmeta_unsettled
         for: 15m
         labels:
+          trouble: job-fails
           severity: warning
         annotations:
-          summary: "a run of the job {{ $labels.name }} does not end"
+          summary: "the job {{ $labels.name }} has a run that does not end"
           description: "`etcdmeta agent status` shows the node. If the run hangs, restart that node."
       - alert: EtcdmetaAgentDown
         expr: >-
@@ -296,19 +332,22 @@ groups:
           unless on (job, instance) (instance:etcdmeta_in_maintenance or instance:etcdmeta_node_down)
         for: 2m
         labels:
+          trouble: agent-problem
           severity: warning
         annotations:
           summary: "Prometheus cannot read the metrics of {{ $labels.instance }}{{ with printf `instance:etcdmeta_node_id{job=%q,instance=%q} > 0` $labels.job $labels.instance | query }} (node {{ . | first | value | printf `%.0f` }}){{ end }}"
           description: "The agent is down, a firewall blocks its HTTP port, or it refuses the name in the URL with status 421. See `etcdmeta agent status`. If its node was removed, take it out of prometheus.yml."
       - alert: EtcdmetaDatabaseDown
         expr: >-
-          max by (job, node) (etcdmeta_database_down unless etcdmeta_maintenance_end_timestamp_seconds)
-          or on (job) max by (job) (etcdmeta_nodes_down{cause="database"}) > 0
+          (max by (job, node) (etcdmeta_database_down unless etcdmeta_maintenance_end_timestamp_seconds)
+          or on (job) max by (job) (etcdmeta_nodes_down{cause="database"}) > 0)
+          unless on (job) etcdmeta_cluster_trouble{trouble="all-nodes-down"}
         for: 1m
         labels:
-          severity: critical
+          trouble: database-down
+          severity: warning
         annotations:
-          summary: "{{ if $labels.node }}the database of node {{ $labels.node }} is down although its agent runs{{ else }}databases are down although their agents run: {{ $value }}{{ end }}"
+          summary: "database down: {{ if $labels.node }}node {{ $labels.node }}{{ else }}{{ $value }} of them{{ end }}"
           description: "`etcdmeta node list` shows the nodes, and `etcdmeta node show` why the check fails."
       # The value is the share of the writes. It is 0 in the second part, which is for other requests.
       - alert: EtcdmetaNodeBusy
@@ -322,9 +361,10 @@ groups:
           unless on (job, instance) instance:etcdmeta_cut_off
         for: 10m
         labels:
+          trouble: busy
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }}{{ with printf `instance:etcdmeta_node_id{job=%q,instance=%q} > 0` $labels.job $labels.instance | query }} (node {{ . | first | value | printf `%.0f` }}){{ end }} keeps refusing {{ if $value }}{{ $value | humanizePercentage }} of its {{ end }}writes, because the cluster has too much load"
+          summary: "busy: {{ $labels.instance }}{{ with printf `instance:etcdmeta_node_id{job=%q,instance=%q} > 0` $labels.job $labels.instance | query }} (node {{ . | first | value | printf `%.0f` }}){{ end }} keeps refusing {{ if $value }}{{ $value | humanizePercentage }} of its {{ end }}writes, because the cluster has too much load"
           description: "Clients must send them again. `etcdmeta health` names the database with the most refused writes, and the owners for which writes wait. Check their disks, add a node, or send less: `etcdmeta help faults`."
       # One cause usually makes many nodes report, so these two alerts count the nodes.
       - alert: EtcdmetaRequestsFail
@@ -333,9 +373,10 @@ groups:
           unless on (job) job:etcdmeta_unsettled
         for: 2m
         labels:
+          trouble: requests-fail
           severity: critical
         annotations:
-          summary: "requests of clients keep failing on {{ $value }} nodes: {{ $labels.kind }}"
+          summary: "{{ reReplaceAll `-fail$` `` $labels.kind }} keep failing on {{ $value }} nodes"
           description: "`etcdmeta health` shows the nodes, the cause and the next step."
       - alert: EtcdmetaNodeProblem
         expr: >-
@@ -347,6 +388,7 @@ groups:
           unless on (job) job:etcdmeta_unsettled
         for: 5m
         labels:
+          trouble: node-problem
           severity: warning
         annotations:
           summary: "{{ $value }} nodes report the problem {{ $labels.kind }}"
@@ -359,33 +401,37 @@ groups:
           unless on (job) job:etcdmeta_unsettled
         for: 2m
         labels:
-          severity: critical
+          trouble: unreachable
+          severity: warning
         annotations:
-          summary: "node {{ $labels.node }} runs, but other nodes cannot reach it"
+          summary: "unreachable: node {{ $labels.node }}"
           description: "Check its firewall, its address and its certificate. `etcdmeta node show {{ $labels.node }}` shows the cause and the ways out."
       - alert: EtcdmetaDiskUnwritable
         expr: max by (job, node) (last_over_time(etcdmeta_node_impaired{cause="unwritable"}[90s]))
         for: 2m
         labels:
-          severity: critical
+          trouble: storage
+          severity: warning
         annotations:
-          summary: "the disk of node {{ $labels.node }} refuses writes"
+          summary: "disk unwritable: node {{ $labels.node }}"
           description: "It serves reads, and stores no points. Read the kernel's log. `etcdmeta node show {{ $labels.node }}` shows the ways out."
       - alert: EtcdmetaStorageHangs
         expr: max by (job, node) (last_over_time(etcdmeta_storage_hangs[90s]))
         for: 2m
         labels:
-          severity: critical
+          trouble: storage
+          severity: warning
         annotations:
-          summary: "the storage of node {{ $labels.node }} hangs, or its disk is missing"
+          summary: "storage hangs, or disk missing: node {{ $labels.node }}"
           description: "Check its disk, its mount and the log of its database. `etcdmeta node show {{ $labels.node }}` shows the ways out."
       - alert: EtcdmetaDiskFull
         expr: max by (job, node) (last_over_time(etcdmeta_disk_full[90s]))
         for: 2m
         labels:
-          severity: critical
+          trouble: storage
+          severity: warning
         annotations:
-          summary: "the disk of node {{ $labels.node }} is full"
+          summary: "disk full: node {{ $labels.node }}"
           description: "It serves reads, and stores no points. `etcdmeta node show {{ $labels.node }}` shows how to free space."
       # Only the worst of the three alerts about a node's disk fires. A short dip below a watermark does not count.
       - alert: EtcdmetaDiskNearlyFull
@@ -394,9 +440,10 @@ groups:
           unless on (job, node) last_over_time(etcdmeta_disk_full[90s])
         for: 5m
         labels:
-          severity: critical
+          trouble: disk-nearly-full
+          severity: warning
         annotations:
-          summary: "the disk of node {{ $labels.node }} is above the high watermark"
+          summary: "disk above the high watermark: node {{ $labels.node }}"
           description: "It still stores points. `etcdmeta health` shows what relieves it."
       # The prediction needs an hour of samples and a disk that is half full, or each copy of a shard would raise it.
       - alert: EtcdmetaDiskFilling
@@ -409,9 +456,10 @@ groups:
           unless on (job, node) last_over_time(etcdmeta_disk_full[90s])
         for: 10m
         labels:
+          trouble: disk-filling
           severity: warning
         annotations:
-          summary: "the disk of node {{ $labels.node }} is above the low watermark, or will be full within 12 hours"
+          summary: "disk filling: node {{ $labels.node }} is above the low watermark, or will be full within 12 hours"
           description: "`etcdmeta node list` shows all disks. Add a node, lower this one's weight, or shorten a retention policy."
       # Nodes that have no lease because of etcd count as down, and so do their copies.
       - alert: EtcdmetaShardsUnavailable
@@ -420,9 +468,10 @@ groups:
           unless on (job) (job:etcdmeta_unsettled and on (job) job:etcdmeta_nodes_without_agent)
         for: 1m
         labels:
+          trouble: shards-unavailable
           severity: critical
         annotations:
-          summary: "{{ $value }} shards have no intact copy that serves"
+          summary: "{{ $value }} shards unavailable"
           description: "Run `etcdmeta shard status`, and follow the lines after Next."
       - alert: EtcdmetaShardsDegraded
         expr: >-
@@ -430,25 +479,28 @@ groups:
           unless on (job) job:etcdmeta_unsettled
         for: 30m
         labels:
+          trouble: too-few-copies
           severity: warning
         annotations:
-          summary: "{{ $value }} shards have fewer serving copies than their policies want"
+          summary: "{{ $value }} shards with too few copies"
           description: "Run `etcdmeta shard status`, and follow the lines after Next."
       - alert: EtcdmetaTooFewNodes
         expr: min by (job) (etcdmeta_troubled_shards{trouble="too-few-nodes"}) > 0
         for: 30m
         labels:
+          trouble: too-few-nodes
           severity: warning
         annotations:
-          summary: "the cluster has too few nodes for the replicas of {{ $value }} shards"
+          summary: "{{ $value }} shards with more replicas than there are nodes"
           description: "Add a node, or lower the replicas. `etcdmeta shard status` names the policies."
       - alert: EtcdmetaCopyFailed
         expr: min by (job) (etcdmeta_troubled_shards{trouble="failed-copy"}) > 0
         for: 30m
         labels:
+          trouble: failed-copy
           severity: warning
         annotations:
-          summary: "{{ $value }} shards have a copy that is lost or has failed"
+          summary: "{{ $value }} shards with a failed copy"
           description: "`etcdmeta shard status --state failed` shows why, and `etcdmeta shard repair` replaces them."
       - alert: EtcdmetaCopyStalled
         expr: >-
@@ -456,9 +508,10 @@ groups:
           unless on (job) job:etcdmeta_unsettled
         for: 15m
         labels:
+          trouble: stalled-copy
           severity: warning
         annotations:
-          summary: "copies of {{ $value }} shards make no progress"
+          summary: "{{ $value }} shards with a copy that makes no progress"
           description: "`etcdmeta shard status --copying` shows them. Check that the database runs on their targets."
       - alert: EtcdmetaCatchUpSlow
         expr: >-
@@ -466,17 +519,19 @@ groups:
           unless on (job) job:etcdmeta_unsettled
         for: 30m
         labels:
+          trouble: catching-up
           severity: warning
         annotations:
-          summary: "running nodes still lack writes of {{ $value }} shards"
+          summary: "{{ $value }} shards catching up"
           description: "They catch up by themselves. `etcdmeta shard status --state catching-up` shows why a try has failed."
       - alert: EtcdmetaCopyDamaged
         expr: min by (job) (etcdmeta_troubled_shards{trouble="damaged-copy"}) > 0
         for: 15m
         labels:
+          trouble: damaged-copy
           severity: warning
         annotations:
-          summary: "{{ $value }} shards have a damaged copy that has not healed yet"
+          summary: "{{ $value }} shards with a damaged copy"
           description: "`etcdmeta shard status --state damaged` shows the damage, and why a try to heal has failed. Check the disk."
       # The merge after a restore is meant to give rows to other owners.
       - alert: EtcdmetaRowsRepaired
@@ -484,6 +539,7 @@ groups:
           max by (job, node) (increase(etcdmeta_repaired_rows_total[5m])) > 0
           unless on (job) max_over_time(etcdmeta_held[6m]) == 1
         labels:
+          trouble: agent-note
           severity: info
         annotations:
           summary: "node {{ $labels.node }} has given other owners rows that they lacked"
@@ -492,6 +548,7 @@ groups:
         expr: max by (job) (etcdmeta_verification_problems{cause="withheld-rows"}) > 0
         for: 15m
         labels:
+          trouble: copies-differ
           severity: warning
         annotations:
           summary: "the copies of {{ $value }} shards differ in rows without a checksum"
@@ -504,6 +561,7 @@ groups:
           or etcdmeta_node_impaired or job:etcdmeta_unsettled)
         for: 1h
         labels:
+          trouble: files-kept
           severity: warning
         annotations:
           summary: "the files of {{ $value }} former copies cannot be handed over, and still take space"
@@ -514,24 +572,27 @@ groups:
           unless on (job) job:etcdmeta_unsettled
         for: 10m
         labels:
+          trouble: plan
           severity: warning
         annotations:
           summary: "{{ $value }} plans cannot continue"
           description: "`etcdmeta plan list` shows them, and `etcdmeta plan show` the cause and the way out."
       - alert: EtcdmetaRetentionOverdue
         expr: >-
-          max by (job) (etcdmeta_overdue_groups) > 0
+          (max by (job) (etcdmeta_overdue_groups) > 0 or 0 * max by (job) (etcdmeta_cluster_trouble{trouble="retention"}))
           unless on (job) (etcdmeta_held == 1 or etcdmeta_read_only == 1 or job:etcdmeta_unsettled)
           unless on (job) ALERTS{alertname=~"EtcdmetaService(NotRun|Fails|Waits)", service="retention"}
         for: 1h
         labels:
+          trouble: retention
           severity: warning
         annotations:
-          summary: "{{ $value }} shard groups have expired hours ago, and still take space"
-          description: "`etcdmeta agent status` shows whether the service retention runs, and what it waits for."
+          summary: "{{ if $value }}{{ $value }} shard groups have expired hours ago, and still take space{{ else }}retention cannot keep the limits of a policy{{ end }}"
+          description: "`etcdmeta health` shows the cause, and `etcdmeta agent status` whether the service retention runs."
       - alert: EtcdmetaClusterRestored
         expr: max by (job, reason) (etcdmeta_problem{reason=~"CLUSTER_RESTORED|CLUSTER_DESTROYED"}) == 1
         labels:
+          trouble: metadata-lost
           severity: critical
         annotations:
           summary: "etcd has lost metadata, and changes are refused: {{ $labels.reason }}"
@@ -540,25 +601,30 @@ groups:
         expr: max by (job) (etcdmeta_held) == 1
         for: 15m
         labels:
+          trouble: held
           severity: warning
         annotations:
-          summary: "the cluster is held after a restore: reads can miss points, and plans, repair and retention wait"
+          summary: "held after a restore: owners may lack points; plans, repair and retention wait"
           description: "`etcdmeta health` shows the steps that are left."
       - alert: EtcdmetaFilesKept
         expr: max by (job) (etcdmeta_kept_files) > 0 unless on (job) etcdmeta_held == 1
         for: 1h
         labels:
+          trouble: files-kept
           severity: warning
         annotations:
           summary: "the files of {{ $value }} copies from before a restore are kept, and not served"
           description: "They take space, and may have points that no owner has. See `etcdmeta cluster files`."
       - alert: EtcdmetaReadOnly
-        expr: max by (job) (etcdmeta_read_only) == 1
+        expr: >-
+          max by (job) (etcdmeta_read_only == 1 unless on (job) etcdmeta_cluster_trouble{trouble="other-etcd"}
+          or etcdmeta_cluster_trouble{trouble="read-only"} unless on (job) (etcdmeta_held == 1 or job:etcdmeta_unsettled))
         for: 30m
         labels:
+          trouble: read-only
           severity: warning
         annotations:
-          summary: "the cluster is read-only, so writes fail as soon as they need a new shard group"
+          summary: "the cluster is read-only: writes fail as soon as they need a new shard group"
           description: "`etcdmeta cluster read-only off` ends that."
       - alert: EtcdmetaEpochsDiffer
         expr: >-
@@ -566,42 +632,47 @@ groups:
           etcdmeta_epoch_generation unless on (job, instance) instance:etcdmeta_cut_off)) > 1
         for: 5m
         labels:
+          trouble: agent-problem
           severity: warning
         annotations:
           summary: "some agents still serve the metadata from before a restore"
           description: "`etcdmeta agent status` shows them."
       - alert: EtcdmetaCertificateExpires
-        expr: etcdmeta_certificate_expiry_timestamp_seconds - time() < 21 * 86400 >= 2 * 86400
+        expr: etcdmeta_certificate_expiry_timestamp_seconds - time() < 21 * 86400 > 0
         labels:
+          trouble: certificate-expires
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }}: the certificate in --{{ $labels.setting }} expires in {{ $value | humanizeDuration }}"
+          summary: "certificate expires: --{{ $labels.setting }} of {{ $labels.instance }}, in {{ $value | humanizeDuration }}"
           description: "Renew it. With the systemd unit, restart the agent afterwards."
       - alert: EtcdmetaCertificateExpiresNow
-        expr: etcdmeta_certificate_expiry_timestamp_seconds < time() + 2 * 86400
+        expr: etcdmeta_certificate_expiry_timestamp_seconds <= time()
         labels:
+          trouble: certificate-expired
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }}: the certificate in --{{ $labels.setting }} is valid only until {{ $value | humanizeTimestamp }}"
-          description: "No new connection works after that. Renew it. With the systemd unit, restart the agent afterwards."
+          summary: "certificate expired: --{{ $labels.setting }} of {{ $labels.instance }}, at {{ $value | humanizeTimestamp }}"
+          description: "No new connection works. Renew it. With the systemd unit, restart the agent afterwards."
       - alert: EtcdmetaEtcdUnavailable
         expr: >-
           min by (job) (etcdmeta_cache_age_seconds) > 30
           unless on (job) etcdmeta_problem{reason=~"CLUSTER_RESTORED|CLUSTER_DESTROYED"} == 1
         for: 1m
         labels:
+          trouble: no-endpoint
           severity: critical
         annotations:
-          summary: "no agent has current metadata: etcd has no majority, or cannot be reached"
-          description: "Nothing can be changed, and the health of shards is unknown. See `etcdmeta health`; if etcd is well, `etcdmeta agent status` shows what keeps the agents from it."
+          summary: "no endpoint answers: etcd has no majority, or the agents cannot reach it"
+          description: "No agent has current metadata. Nothing can be changed, and the health of shards is unknown. See `etcdmeta health`; if etcd is well, `etcdmeta agent status` shows what keeps the agents from it."
       # A member that some agent reaches is not at fault.
       - alert: EtcdmetaEtcdMemberDown
         expr: max by (job, endpoint) (etcdmeta_etcd_member_up) == 0 unless on (job) job:etcdmeta_unsettled
         for: 2m
         labels:
+          trouble: endpoint-down
           severity: warning
         annotations:
-          summary: "the member of etcd at {{ $labels.endpoint }} is down, or has no leader"
+          summary: "endpoint down: the member of etcd at {{ $labels.endpoint }} does not answer, or has no leader"
           description: "etcd stops when it loses its majority. `etcdmeta health` shows the cause and the next step."
       - alert: EtcdmetaEtcdNotCompacted
         expr: >-
@@ -610,6 +681,7 @@ groups:
           unless on (job) (etcdmeta_etcd_alarms > 0 or ALERTS{alertname="EtcdmetaEtcdNearlyFull", alertstate="firing"})
         for: 1h
         labels:
+          trouble: etcd-space
           severity: warning
         annotations:
           summary: "etcd keeps {{ $value | humanize }} revisions, and stops accepting writes when they fill it"
@@ -622,6 +694,7 @@ groups:
           unless on (job) etcdmeta_etcd_alarms > 0
         for: 10m
         labels:
+          trouble: etcd-space
           severity: warning
         annotations:
           summary: "etcd uses {{ $value | humanizePercentage }} of its quota"
@@ -629,7 +702,20 @@ groups:
       - alert: EtcdmetaEtcdAlarm
         expr: max by (job) (etcdmeta_etcd_alarms) > 0
         labels:
+          trouble: etcd-alarm
           severity: critical
         annotations:
-          summary: "etcd has raised an alarm, and accepts no writes"
+          summary: "etcd is full or corrupt, and accepts no changes (alarm NOSPACE or CORRUPT)"
           description: "`etcdmeta health` shows the alarm and the way out."
+      # All other troubles that are warnings or critical. The metric supplies both labels.
+      # An agent that is too old raises EtcdmetaProblem, if Prometheus reads it.
+      - alert: EtcdmetaOtherTrouble
+        expr: >-
+          max by (job, trouble, severity) (
+          etcdmeta_cluster_trouble{trouble=~"member-out-of-step|no-cluster|other-etcd|old-release|shards-orphan|shards-surplus|shard-size"}
+          unless (etcdmeta_cluster_trouble{trouble="old-release"} and on (job) etcdmeta_problem{reason="SCHEMA_TOO_NEW"}))
+          unless on (job) job:etcdmeta_unsettled
+        for: 5m
+        annotations:
+          summary: "the cluster has the trouble {{ $labels.trouble }}"
+          description: "`etcdmeta health` shows the particulars and the next step."

@@ -10,7 +10,6 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 
 from etcdmeta.agent.etcd_usage import EtcdUsage
 from etcdmeta.agent.metric_families import counter, gauge
-from etcdmeta.errors import Unavailable
 from etcdmeta.model.clocks import find_clock_offsets
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.disks import level_of
@@ -23,11 +22,14 @@ from etcdmeta.model.node_problems import list_problems
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement.obstacles import Obstacle, ObstacleKind, find_blocked_plans
+from etcdmeta.report.cluster_health import ClusterHealth
+from etcdmeta.report.etcd_troubles import find_cache_trouble, find_etcd_troubles
 from etcdmeta.report.shard_checks import count_blocked_hand_overs, count_repaired_rows, count_verification_problems
 from etcdmeta.report.shard_overview import OWNER_SYMBOLS
 from etcdmeta.report.shard_status import StatusView
 from etcdmeta.report.shard_troubles import count_down_nodes, count_shard_troubles
-from etcdmeta.store import MemberStatus
+from etcdmeta.report.trouble_kinds import TroubleKind
+from etcdmeta.store import Freshness
 
 MAX_LABELLED_POLICIES = 100
 """The most series of each metric with the label ``policy_id``."""
@@ -170,7 +172,7 @@ def _count_watermarks(snapshot: Snapshot) -> dict[str, int]:
     return {str(node.id): int(level) for node in snapshot.nodes() if (level := level_of(snapshot.disk_usage(node.id)))}
 
 
-def etcd_metrics(usage: EtcdUsage) -> Iterator[Metric]:
+def etcd_metrics(usage: EtcdUsage, cache: Freshness) -> Iterator[Metric]:
     """What is unknown has no sample."""
     member, kept, members = usage
     shown = member if member and member.version else None  # A member that hides its status still names its alarms.
@@ -182,12 +184,30 @@ def etcd_metrics(usage: EtcdUsage) -> Iterator[Metric]:
     yield gauge("etcd_quota_bytes", "Its quota; it can be unknown before etcd 3.6.", shown.quota if shown else None)
     yield gauge("etcd_alarms", "The alarms of etcd, such as NOSPACE.", len(member.alarms) if member else None)
     text = "1: the member of etcd answers this agent, and has a leader."
-    yield gauge("etcd_member_up", text, {endpoint: _is_up(answer) for endpoint, answer in members.items()}, "endpoint")
+    found = ClusterHealth(members, cache)
+    up = {endpoint: endpoint not in (*found.problems, *found.without_leader) for endpoint in members}
+    yield gauge("etcd_member_up", text, up, "endpoint")
 
 
-def _is_up(answer: MemberStatus | Unavailable) -> bool:
-    """A member that hides its status has named its alarms, which takes a leader."""
-    return isinstance(answer, MemberStatus) and bool(answer.leader or not answer.version)
+def trouble_table_metric(cache: Freshness, view: StatusView | None, usage: EtcdUsage | None) -> Metric:
+    """The troubles that `health` would find from this agent, except those of jobs and of etcd's release.
+
+    ``view``: None if the agent has no snapshot that it may serve. ``usage``: None if it does not ask etcd.
+    """
+    if view is None:
+        kinds = {find_cache_trouble("", cache.problem).kind}
+    elif view.snapshot.cluster is None and not view.problem:
+        kinds = {TroubleKind.NO_CLUSTER}
+    else:
+        kinds = {trouble.kind for trouble in view.findings}
+    if usage and usage.member:  # Otherwise the first answers, which are the refusals, could be taken for all.
+        found = ClusterHealth(usage.members or {usage.member.endpoint: usage.member}, cache)
+        kinds |= {trouble.kind for trouble in find_etcd_troubles(found, any_version=True)}
+    text = "1 for each kind of trouble that the agent sees in the cluster."
+    metric = GaugeMetricFamily("etcdmeta_cluster_trouble", text, labels=("trouble", "severity"))
+    for kind in filter(kinds.__contains__, TroubleKind):
+        metric.add_metric((str(kind), str(kind.severity)), 1)
+    return metric
 
 
 def shard_metrics(view: StatusView) -> Iterator[Metric]:

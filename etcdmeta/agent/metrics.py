@@ -19,7 +19,13 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from etcdmeta import errors
-from etcdmeta.agent.cluster_metrics import etcd_metrics, exports_other_nodes, shard_metrics, trouble_metrics
+from etcdmeta.agent.cluster_metrics import (
+    etcd_metrics,
+    exports_other_nodes,
+    shard_metrics,
+    trouble_metrics,
+    trouble_table_metric,
+)
 from etcdmeta.agent.etcd_usage import EtcdUsageProbe
 from etcdmeta.agent.metric_families import counter, gauge
 from etcdmeta.agent.status import AgentInfo
@@ -154,8 +160,8 @@ class AgentMetrics(Collector):
         source = pb.Freshness.Source.Name(status.freshness.source).lower()
         sources = {name: name == source for name in ("etcd", "agent", "cache")}
         yield gauge("source", "Where the agent currently gets its data. 1 for the current one.", sources, "source")
-        problem = store.freshness().problem
-        problems = {} if problem is None else {problem.reason: 1}
+        cache, usage = store.freshness(), None
+        problems = {} if cache.problem is None else {cache.problem.reason: 1}
         yield gauge("problem", "1 for a problem with the agent's cache.", problems, "reason")
         reconnects = {reason: counters[name] for name, reason in RECONNECT_REASONS.items()}
         reconnects["failure"] = max(0, counters["reconnects"] - sum(reconnects.values()))
@@ -169,9 +175,11 @@ class AgentMetrics(Collector):
         yield gauge("quarantined_records", "Records that cannot be decoded.", counters["unreadable"])
         if source == "etcd" and age <= MAX_CACHE_AGE_SECONDS:
             is_brief = not exports_other_nodes(store.latest(), self._info.node_id)
-            yield from etcd_metrics(self._etcd_usage.read(store, is_brief=is_brief))
+            usage = self._etcd_usage.read(store, is_brief=is_brief)
+            yield from etcd_metrics(usage, cache)
         snapshot = self._info.snapshot()
         if snapshot is None:  # or it is too old, which cache_age_seconds shows
+            yield trouble_table_metric(cache, None, usage)
             return
         tables = snapshot.tables
         records = {
@@ -190,6 +198,7 @@ class AgentMetrics(Collector):
         yield gauge("nodes", "Database nodes by liveness.", nodes, "liveness")
         view = evaluate_current_shards(store, snapshot, ShardFilter(), max_age=MAX_CACHE_AGE_SECONDS)
         yield from shard_metrics(view)
+        yield trouble_table_metric(cache, view, usage)
         if snapshot.cluster is not None and not snapshot.has_unaccepted_restore:
             text = "The generation with its epoch. Those of different epochs cannot be compared."
             yield gauge("epoch_generation", text, {str(snapshot.cluster.epoch): snapshot.generation}, "epoch")

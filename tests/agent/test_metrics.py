@@ -202,11 +202,3 @@ def test_alert_rules_and_dashboard_use_existing_metrics(measured_store: tuple[Me
     derived = {name for name in own_metrics if name.endswith(("_created", "_seconds_sum", "_seconds_count"))}
     unused = own_metrics - {name for _, name in used} - derived - {"etcdmeta_revision", "etcdmeta_generation"}
     assert unused == set(), "every metric should be in the dashboard or in a rule"
-
-
-def test_alert_rules_are_complete() -> None:
-    for group in yaml.safe_load((SCRIPTS / "alerts.yml").read_text())["groups"]:
-        for rule in (rule for rule in group["rules"] if "record" not in rule):
-            assert set(rule) <= {"alert", "expr", "for", "labels", "annotations"}
-            assert rule["labels"]["severity"] in {"info", "warning", "critical"}
-            assert rule["annotations"]["summary"]

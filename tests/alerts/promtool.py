@@ -7,7 +7,6 @@ import shutil
 import subprocess
 import tempfile
 import time
-from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -16,8 +15,8 @@ import yaml
 from etcdmeta.agent.metrics import AgentMetrics
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.model.durations import MINUTE
+from tests.alerts.generator import RULES_FILE
 
-RULES_FILE = Path(__file__).parents[2] / "scripts" / "alerts.yml"
 RULES = RULES_FILE.read_text()
 _GROUPS = yaml.load(RULES, yaml.CSafeLoader)["groups"]
 ALERTS = {rule["alert"] for group in _GROUPS for rule in group["rules"] if "alert" in rule}

@@ -127,6 +127,23 @@ CAUSES = {
     "a node is dead, and a shard lacks a copy elsewhere": Cause(
         f"{DEAD_NODE}; troubled_shards trouble=too-few-copies: 0→1", ("NodeDown", "ShardsDegraded"), 32
     ),
+    "all databases are down": Cause(
+        "nodes_down cause=database: 0→3; database_down node=1: stale→1; "
+        "cluster_trouble trouble=all-nodes-down: stale→1",
+        ("AllNodesDown",),
+        is_alone=True,
+    ),
+    "all nodes are dead, and an agent without a node runs": Cause(
+        f"{DEAD_NODE}; cluster_trouble trouble=all-nodes-down: stale→1", ("AllNodesDown",), is_alone=True
+    ),
+    "the cluster has moved to another etcd": Cause(
+        "read_only: 0→1; cluster_trouble trouble=other-etcd: stale→1", ("OtherTrouble",), LONG
+    ),
+    "a max size is not kept": Cause("cluster_trouble trouble=retention: stale→1", ("RetentionOverdue",), LONG),
+    "retention by size has stopped": Cause(
+        "cluster_trouble trouble=retention: stale→1; service_waiting service=retention: 0→1", ("ServiceWaits",), LONG
+    ),
+    "a node keeps restarting": Cause("cluster_trouble trouble=flapping: stale→1", ("Flapping",), ends_within=2),
     "a database is down": Cause(
         f"nodes_down cause=database: 0→1; nodes liveness=down: 0→1; {WAITING_FOR_A_NODE}", ("DatabaseDown",), LONG
     ),
@@ -184,7 +201,9 @@ CAUSES = {
     "a clock is behind": Cause(
         f"clock_offset_seconds node=2 {ALL}: stale→-86400", ("ClockWrong",), LONG, ends_within=2, is_alone=True
     ),
-    "a node flaps": Cause("lease_losses_total: +1", ("Flapping",), ends_within=5),
+    "a node flaps": Cause(
+        "lease_losses_total: +1; cluster_trouble trouble=flapping: stale→→1", ("Flapping",), ends_within=5
+    ),
     "an agent keeps reconnecting": Cause("reconnects_total: +9", ("Reconnecting",), 15, ends_within=3),
     "an agent keeps relisting": Cause("relists_total: +1", ("Relisting",), ends_within=5),
     "outcomes are unknown": Cause("commands_total outcome=unknown: +1", ("CommandsUnknown",), ends_within=5),

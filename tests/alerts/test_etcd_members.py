@@ -11,7 +11,7 @@ from etcdmeta.agent.cluster_metrics import etcd_metrics
 from etcdmeta.agent.metrics import AgentMetrics
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.consensus.base import MemberStatus
-from tests.alerts.promtool import assert_alerts
+from tests.alerts.promtool import assert_alerts, scrape
 from tests.store.worlds import TIMEOUT, wait_until
 
 
@@ -49,13 +49,16 @@ def test_a_member_that_hangs_dies_or_has_no_leader(etcd_cluster_factory, monkeyp
         store.label_node(1, {"rack": "a"})  # After this, the cache follows a member that runs.
         wait_for_members(metrics, up | {endpoint: 0})
         monkeypatch.setattr(etcd_usage, "SCRAPE_WAIT_SECONDS", TIMEOUT)
+        found = [sample.labels for sample in scrape(store) if sample.name == "etcdmeta_cluster_trouble"]
+        assert found == [{"trouble": "endpoint-down", "severity": "warning"}]
         assert_alerts(store, ["EtcdmetaEtcdMemberDown"], minutes=6)
 
         etcd.kill(second)
         monkeypatch.setattr(etcd_usage, "SCRAPE_WAIT_SECONDS", 0.1)
         probe = etcd_usage.EtcdUsageProbe()  # An agent asks only while its own member has a leader.
         wait_for_members(
-            mock.Mock(collect=lambda: etcd_metrics(probe.read(store, is_brief=False))), dict.fromkeys(up, 0)
+            mock.Mock(collect=lambda: etcd_metrics(probe.read(store, is_brief=False), store.freshness())),
+            dict.fromkeys(up, 0),
         )
 
         # The last member still answers. It must not get a transaction for that, whose outcome would be unknown.

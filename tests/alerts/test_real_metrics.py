@@ -33,6 +33,16 @@ def values(store):
     return {sample.name.removeprefix("etcdmeta_"): sample.value for sample in scrape(store)}
 
 
+def troubles(store):
+    return {tuple(sample.labels.values()) for sample in scrape(store) if sample.name == "etcdmeta_cluster_trouble"}
+
+
+def test_a_trouble_without_an_alert_of_its_own(etcd_cluster):
+    with MetaStore.open(etcd_cluster.endpoints, cluster="mistyped", timeout=60) as store:
+        assert troubles(store) == {("no-cluster", "critical")}
+        assert_alerts(store, ["EtcdmetaOtherTrouble"], minutes=6)
+
+
 def test_series_do_not_grow_with_shards_and_old_data_counts_no_troubles(etcd_store, monkeypatch):
     store = etcd_store
     node = store.add_node("db-1:8088").id
@@ -41,10 +51,12 @@ def test_series_do_not_grow_with_shards_and_old_data_counts_no_troubles(etcd_sto
         store.create_database(f"db{number}")
         (shard,) = store.create_shard_group(f"db{number}", "autogen", at=number * DAY).shards
         store.fail_owner(shard.id, node, f"error {number}", force=True)
-    assert len(scrape(store)) == before
+    assert troubles(store) == {("shards-unavailable", "critical")}
+    assert len(scrape(store)) == before + 1
     assert_alerts(store, ["EtcdmetaShardsUnavailable"])
     monkeypatch.setattr("etcdmeta.agent.metrics.MAX_CACHE_AGE_SECONDS", -1)
     assert not {"troubled_shards", "nodes_down", "held", "plans"} & set(values(store))
+    assert troubles(store) == {("not-current", "unknown")}
 
 
 @pytest.mark.long
@@ -120,6 +132,7 @@ def test_a_user_that_is_not_root_sees_the_alarm_begin_and_end(etcd_cluster_facto
         assert 0 < read("size_bytes") < QUOTA_BYTES
         fill_etcd(secured.etcd)
         wait_until(lambda: read("alarms") == 1, "the agent sees the alarm")
+        assert ("etcd-alarm", "critical") in troubles(store)
         free_etcd(secured.etcd)
         wait_until(lambda: read("alarms") == 0, "the agent sees its end")
 

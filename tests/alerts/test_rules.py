@@ -7,11 +7,17 @@ import pytest
 import yaml
 
 from etcdmeta.report import compaction
+from tests.alerts.generator import KINDS, update_rules
 from tests.alerts.promtool import ALERTS, RULES, RULES_FILE, evaluate, expect, parse, promtool
 
 DASHBOARD = json.loads(RULES_FILE.with_name("grafana-dashboard.json").read_text())
 QUERIES = [target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]]
+ALERT_RULES = {
+    rule["alert"]: rule for rule in yaml.load(RULES, yaml.CSafeLoader)["groups"][0]["rules"] if "alert" in rule
+}
+PAGE = (RULES_FILE.parents[1] / "etcdmeta" / "docs" / "monitoring.md").read_text()
 DAY = 86400
+TROUBLE = "cluster_trouble trouble"
 IN_MAINTENANCE = "node_id: 2; maintenance_end_timestamp_seconds instance=b node=2: 9999"
 OTHER_IN_MAINTENANCE = IN_MAINTENANCE.replace("node=2", "node=3")
 SLOW = "command_seconds_bucket outcome=done le=1: 0+{}x30; " + "; ".join(
@@ -56,6 +62,20 @@ CASES = {
         6,
         ["problem reason=UNAUTHENTICATED: 1", f"problem reason=SCHEMA_TOO_NEW: 1; {IN_MAINTENANCE}"],
         ["problem reason=UNAUTHENTICATED: 1 1 stale", "problem reason=UNAVAILABLE: 1"],
+    ),
+    "AllNodesDown": (
+        2,
+        [f"{TROUBLE}=all-nodes-down: 1"],
+        [f"{TROUBLE}=all-nodes-down: 1 stale", f"{TROUBLE}=node-down: 1"],
+    ),
+    "OtherTrouble": (
+        6,
+        [f"{TROUBLE}=old-release: 1"],
+        [
+            f"{TROUBLE}=old-release: 1x4 stale",
+            f"{TROUBLE}=old-release: 1; problem reason=SCHEMA_TOO_NEW instance=b: 1",
+            f"{TROUBLE}=node-down: 1; {TROUBLE}=shards-degraded: 1; {TROUBLE}=upgrade: 1",
+        ],
     ),
     "NodeDown": (
         3,
@@ -214,8 +234,8 @@ CASES = {
     "ClusterHeld": lasting("held", 15),
     "FilesKept": lasting("kept_files", 60),
     "ReadOnly": lasting("read_only", 30),
-    "CertificateExpires": (1, [f"{EXPIRY}: {20 * DAY}"], [f"{EXPIRY}: {22 * DAY}", f"{EXPIRY}: {DAY}"]),
-    "CertificateExpiresNow": (1, [f"{EXPIRY}: {DAY}", f"{EXPIRY}: -5"], [f"{EXPIRY}: {3 * DAY}"]),
+    "CertificateExpires": (1, [f"{EXPIRY}: {20 * DAY}", f"{EXPIRY}: 3600"], [f"{EXPIRY}: {22 * DAY}", f"{EXPIRY}: -5"]),
+    "CertificateExpiresNow": (1, [f"{EXPIRY}: -5"], [f"{EXPIRY}: 3600"]),
     "EtcdUnavailable": (3, ["cache_age_seconds: 0+60x3"], ["cache_age_seconds: 99; cache_age_seconds instance=b: 1"]),
     "EtcdMemberDown": (
         3,
@@ -247,8 +267,29 @@ CASES = {
 
 def test_each_alert_has_both_kinds_of_cases_and_is_documented():
     assert {f"Etcdmeta{name}" for name, (_, fires, quiet) in CASES.items() if fires and quiet} == ALERTS
-    page = (RULES_FILE.parents[1] / "etcdmeta" / "docs" / "monitoring.md").read_text()
-    assert set(re.findall(r"`(Etcdmeta\w+)`", page)) == ALERTS
+    assert set(re.findall(r"`(Etcdmeta\w+)`", PAGE)) == ALERTS
+
+
+def test_each_alert_has_the_severity_and_the_wording_of_its_trouble():
+    assert update_rules(RULES) == RULES, "run scripts/gen-alerts"
+    for name in ALERTS - {"EtcdmetaOtherTrouble"}:
+        rule = ALERT_RULES[name]
+        assert set(rule) <= {"alert", "expr", "for", "labels", "annotations"}
+        kind = KINDS[rule["labels"]["trouble"]]
+        assert rule["labels"]["severity"] == kind.severity, name
+        assert re.fullmatch(".+".join(map(re.escape, kind.wording.split("{}"))), rule["annotations"]["summary"]), name
+
+
+def test_the_manual_has_the_severities():
+    expected = {name: rule["labels"]["severity"] for name, rule in ALERT_RULES.items() if "labels" in rule}
+    others = re.search('trouble=~"(.*?)"', ALERT_RULES["EtcdmetaOtherTrouble"]["expr"])[1].split("|")
+    expected |= {name: KINDS[name].severity for name in others}
+    documented = {}
+    for heading, usual in (("Critical alerts", "critical"), ("Warnings", "warning"), ("Other troubles", "warning")):
+        section = PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+        for name, text in re.findall(r"^\| `(?!trouble`)(\S+)`(.*)", section, re.MULTILINE):
+            documented[name] = "".join(re.findall(r"\(severity (\w+)\)", text)) or usual
+    assert documented == expected
 
 
 @pytest.mark.long
@@ -305,31 +346,43 @@ def test_alerts_about_nodes_name_them():
     down += "; nodes_down cause={1}: 1"
     why = "writes, because the cluster has too much load"
     cases = [
-        ("NodeDown", down.format("node", "agent"), {"node": "2"}, "node 2 is down"),
-        ("NodeDown", "nodes_down cause=agent: 2", {}, "database nodes are down: 2"),
+        ("NodeDown", down.format("node", "agent"), {"node": "2"}, "node down: node 2"),
+        ("NodeDown", "nodes_down cause=agent: 2", {}, "node down: 2 of them"),
         (
             "DatabaseDown",
             down.format("database", "database"),
             {"node": "2"},
-            "the database of node 2 is down although its agent runs",
+            "database down: node 2",
+        ),
+        (
+            "RequestsFail",
+            "node_problem node=1 kind=writes-fail: 2",
+            {"kind": "writes-fail"},
+            "writes keep failing on 1 nodes",
+        ),
+        ("Flapping", f"{TROUBLE}=flapping: 1", {}, "flapping: a node keeps restarting"),
+        (
+            "OtherTrouble",
+            f"{TROUBLE}=no-cluster severity=critical instance=a,b: 1",
+            {"trouble": "no-cluster", "severity": "critical"},
+            "the cluster has the trouble no-cluster",
         ),
         ("NotLive", "live: 0; node_id: 2", {"instance": "a"}, "a (node 2) does not hold its node's lease"),
         ("AgentDown", GONE, {"instance": "a"}, "Prometheus cannot read the metrics of a (node 2)"),
-        ("NodeBusy", "busy_answers_total: 0+3x12", {"instance": "a"}, f"a keeps refusing {why}"),
+        ("NodeBusy", "busy_answers_total: 0+3x12", {"instance": "a"}, f"busy: a keeps refusing {why}"),
         (
             "NodeBusy",
             f"{REFUSING.format('busy')}; busy_answers_total: 0+3x12; node_id: 2",
             {"instance": "a"},
-            f"a (node 2) keeps refusing 75% of its {why}",
+            f"busy: a (node 2) keeps refusing 75% of its {why}",
         ),
     ]
-    rules = {rule.get("alert"): rule for rule in yaml.safe_load(RULES)["groups"][0]["rules"]}
     series, expected = {}, {}
     for number, (name, case, labels, summary) in enumerate(cases):
-        rule = rules[f"Etcdmeta{name}"]
+        rule = ALERT_RULES[f"Etcdmeta{name}"]
         series |= parse(case, 12, f"{number}-")
         alert = {
-            "exp_labels": {"job": f"{number}-prod", **rule["labels"], **labels},
+            "exp_labels": {"job": f"{number}-prod", **rule.get("labels", {}), **labels},
             "exp_annotations": rule["annotations"] | {"summary": summary},
         }
         expected.setdefault(rule["alert"], []).append(alert)
