@@ -86,7 +86,9 @@ def test_the_guide_leads_to_the_status_page(tmp_path, etcd_cluster_factory):
 
 @pytest.mark.long
 @pytest.mark.soak
-def test_a_node_is_live_only_while_a_database_runs(tmp_path, etcd_cluster_factory):
+def test_a_node_is_live_only_while_a_database_runs(tmp_path, etcd_cluster_factory, etcd_binaries):
+    if etcd_binaries.version < (3, 5, 28):
+        pytest.skip("the guide rules this etcd out, and `health` is never OK with it")
     with install_site(tmp_path, etcd_cluster_factory, 1, bare_agents=True) as site, site.open_store() as store:
         [machine] = site.machines
         terminal = site.open_terminal(ETCDMETA_TIMEOUT=f"{SECONDS:g}s")
