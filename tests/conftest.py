@@ -6,13 +6,15 @@ import signal
 import time
 from collections.abc import Generator, Iterator
 from contextlib import closing
+from functools import cache
 
 import pytest
 from xdist import get_xdist_worker_id, is_xdist_worker
 
 from etcdmeta.consensus.etcd import EtcdStrategy
-from etcdmeta.embedded import Binaries, Cluster
+from etcdmeta.embedded import Binaries, Cluster, find_binaries
 from etcdmeta.records.transaction import DeleteRange, Transaction
+from etcdmeta.report import etcd_warnings
 from etcdmeta.store import passwords
 from tests.docker.leftovers import remove_dead_projects
 from tests.rigs.simulated_time import Clock, use_clock
@@ -97,6 +99,15 @@ def _cheap_password_hashes() -> Iterator[None]:
         patch.setattr(passwords, "BCRYPT_COST", 4)
         # A test with flags of its own must repeat this one. etcd refuses to get both the flag and its variable.
         patch.setitem(Cluster.__init__.__kwdefaults__, "extra_args", ("--bcrypt-cost=4",))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _every_etcd_gets_the_same_verdict() -> Iterator[None]:
+    """In this process, the etcd of the tests has the defects of that in CI. An older one would degrade each cluster."""
+    find, own = etcd_warnings.find_known_defects, cache(lambda: find_binaries().version_text)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(etcd_warnings, "find_known_defects", lambda each: find("3.5.30" if each == own() else each))
         yield
 
 

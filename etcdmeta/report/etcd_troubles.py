@@ -13,7 +13,7 @@ from etcdmeta.model.outages import MAJORITY_RULE, Silence, describe_failure, sil
 from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, Advice
 from etcdmeta.report.cluster_health import ClusterHealth
 from etcdmeta.report.etcd_alarms import find_alarm_troubles
-from etcdmeta.report.etcd_warnings import DEFAULT_QUOTA_BYTES, find_member_troubles
+from etcdmeta.report.etcd_warnings import find_member_troubles
 from etcdmeta.report.trouble_kinds import TroubleKind as Kind
 from etcdmeta.report.verdicts import Trouble
 
@@ -33,9 +33,7 @@ _REPLACE_REMOVED_MEMBERS = (
 # --- The endpoints
 
 
-def find_etcd_troubles(
-    found: ClusterHealth, quota: int = DEFAULT_QUOTA_BYTES, *, any_version: bool = False
-) -> list[Trouble]:
+def find_etcd_troubles(found: ClusterHealth, quota: int = 0, *, any_version: bool = False) -> list[Trouble]:
     """Those of the endpoints share their steps, because one cause has many signs. See `find_member_troubles`."""
     steps = _advise_on_endpoints(found)
     return [

@@ -20,7 +20,10 @@ QUOTA_WARNING_FRACTION = 0.8
 
 
 def find_member_troubles(found: ClusterHealth, quota: int, *, any_version: bool) -> Iterator[Trouble]:
-    """``quota``: in bytes, for members that do not report theirs. ``any_version``: every release of etcd will do."""
+    """``quota``: in bytes, for members that do not report theirs; with 0, their size is not judged.
+
+    ``any_version``: every release of etcd will do.
+    """
     versions = sorted({member.version for member in found.reporting})
     for version in () if found.are_agents or any_version else versions:
         if defects := find_known_defects(version):
@@ -42,7 +45,7 @@ def find_member_troubles(found: ClusterHealth, quota: int, *, any_version: bool)
 def _find_size_warning(member: MemberStatus, assumed_quota: int) -> str | None:
     quota = member.quota or assumed_quota
     threshold = quota * QUOTA_WARNING_FRACTION
-    if member.db_size < threshold:
+    if not quota or member.db_size < threshold:
         return None
     warning = (
         f"{member.endpoint}: the database of etcd has {member.db_size >> 20} MiB; "

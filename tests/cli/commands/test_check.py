@@ -13,7 +13,6 @@ from etcdmeta.cli.commands import check
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import EtcdMetaError, PermissionDenied, Unavailable
 from etcdmeta.report.cluster_health import ClusterHealth, NodeCounts
-from etcdmeta.report.etcd_warnings import find_known_defects
 from etcdmeta.report.trouble_kinds import TroubleKind
 from etcdmeta.report.verdicts import Trouble, tolerate
 from etcdmeta.store import Freshness
@@ -156,9 +155,8 @@ def test_healthy_cluster(etcd_cli: Cli) -> None:
 def test_warnings_about_release_and_quota(etcd_cli: Cli, etcd_cluster: Cluster) -> None:
     assert etcd_cli("cluster", "init").code == 0
     result = etcd_cli("check")
-    defects = find_known_defects(etcd_cluster.binaries.version_text)
-    assert parse_status_line(result)[0] == ("WARNING" if defects else "OK")
-    assert all(defect in result.out for defect in defects)
+    assert (parse_status_line(result)[0], "permissions can leak" in result.out) == ("OK", True)
+    assert "permissions can leak" not in etcd_cli("check", "--any-version").out
     result = etcd_cli("check", "--any-version", "--quota", "1")
     if etcd_cluster.binaries.version >= (3, 6):  # It reports its own quota, and the option does not count.
         assert parse_status_line(result)[0] == "OK"

@@ -168,7 +168,7 @@ def test_known_defects_of_etcd_releases(version: str, count: int) -> None:
 @pytest.mark.parametrize(
     ("version", "verdict", "count"),
     [
-        ("3.4.23", "degraded", 1),
+        ("3.4.1", "degraded", 1),
         ("3.5.27", "degraded", 1),
         ("3.5.28", "ok", 1),
         ("3.6.17", "ok", 1),
@@ -187,6 +187,7 @@ def test_warnings() -> None:
     large = answers(Member("a", db_size=1843 << 20))
     assert "1843 MiB; etcd stops accepting writes at 2048 MiB (etcd's default" in find_member_warnings(large)[0]
     assert find_member_warnings(large, quota=8 << 30) == []
+    assert find_etcd_troubles(ClusterHealth(large, CURRENT)) == [], "the page cannot be told the quota"
     larger = answers(Member("a", db_size=6554 << 20))
     assert "6554 MiB; etcd stops accepting writes at 8192 MiB" in find_member_warnings(larger, quota=8 << 30)[0]
     old = answers(Member("a", version="3.5.7"))
