@@ -28,6 +28,7 @@ _WORDS: Final[Mapping[str, str]] = {
     StorageProblemKind.HANGS: "storage hangs on {nodes}",
     StorageProblemKind.UNWRITABLE: "disk unwritable on {nodes}",
     StorageProblemKind.FULL: "disk full on {nodes}",
+    StorageProblemKind.FAILS: "storage fails on {nodes}",
     NodeProblemKind.WRITES_FAIL: "writes fail on {nodes}",
     NodeProblemKind.READS_FAIL: "reads fail on {nodes}",
     NodeProblemKind.UNREACHABLE: "{nodes} unreachable from {others}",

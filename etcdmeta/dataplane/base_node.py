@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
+from etcdmeta import clock
 from etcdmeta.agent.agent import Agent
 from etcdmeta.agent.config import AgentConfig, parse_host_port
 from etcdmeta.agent.disk_monitor import WatchedDisk
@@ -22,15 +23,18 @@ from etcdmeta.copies.copying import DEFAULT_MAX_COPIES, DROP_INTERVAL_SECONDS
 from etcdmeta.copies.node_jobs import NodeJobs
 from etcdmeta.copies.shard_transfer import ShardTransfer
 from etcdmeta.dataplane.loop_calls import LoopCalls, make_stopping_error
+from etcdmeta.dataplane.storage.calls import StorageCalls
 from etcdmeta.dataplane.storage.full_disk import FullDiskCheck
-from etcdmeta.dataplane.storage.unwritable_disk import UnwritableDiskCheck
+from etcdmeta.dataplane.storage.hangs import LONG_CALL_SECONDS, Call
+from etcdmeta.dataplane.storage.turns import Purpose
+from etcdmeta.dataplane.storage.unwritable_disk import UnwritableDiskCheck, takes_small_file
 from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.dataplane.traffic.failing_requests import FailingRequests
 from etcdmeta.dataplane.traffic.load_meter import LoadMeter
 from etcdmeta.dataplane.wire.client import PeerClient
 from etcdmeta.dataplane.wire.port import Admit, NodePort
 from etcdmeta.dataplane.wire.reachability import Reachability
-from etcdmeta.errors import ConfigurationInvalid, Unavailable, WaitTimedOut
+from etcdmeta.errors import ConfigurationInvalid, ShardUnavailable, Unavailable, WaitTimedOut
 from etcdmeta.model.entities import NodeLoad, ProbeReport
 from etcdmeta.page import page_routes
 from etcdmeta.replication import Gate
@@ -52,6 +56,7 @@ class EngineParts(NamedTuple):
     client: PeerClient
     transfer: ShardTransfer
     searched_shards: SearchedShards | None
+    storage_calls: StorageCalls
     start_serving: Callable[[LoopCalls], Awaitable[Any]]
 
 
@@ -77,6 +82,7 @@ class BaseNode(Agent):
     ) -> None:
         _check_arguments(config, grace)
         super().__init__(config, routes=page_routes, jobs=jobs, times=times)
+        self._storage_folder = folder
         self._gate_file = folder / "gate"
         self._shard_files = shard_files
         self._shard_exists: Callable[[int], bool] | None = None
@@ -182,6 +188,8 @@ class BaseNode(Agent):
         reachability = self._reachability = Reachability(self.store, self.node_id, engine.client, self._times)
         self._problems.add_source(reachability.find_problems)
         self._run_in_background("probing other nodes", reachability.run)
+        self._run_in_background("probing the disk", partial(self._probe_disk, engine.storage_calls))
+        self._run_in_background("watching the storage's writes", partial(self._watch_writes, engine.storage_calls))
         self._start_jobs(gate, engine.transfer, engine.searched_shards)
         calls = LoopCalls()
         serving = await engine.start_serving(calls)
@@ -251,6 +259,26 @@ class BaseNode(Agent):
     def _note_storage_failure(self) -> None:
         self._full_disk.note_failure()
         self._unwritable_disk.note_failure()
+
+    async def _probe_disk(self, calls: StorageCalls) -> None:
+        """Writes a small file regularly, because an idle node would not notice that its disk refuses writes, or hangs.
+
+        As a call of the storage, the probe is reported if it hangs, and is refused while the node's disk is missing.
+        """
+        probe = partial(takes_small_file, self._storage_folder)
+        while True:
+            began = clock.monotonic()
+            await asyncio.sleep(self._times.disk_probe)
+            # Under load, an fsync can wait long for the data of others. The writes themselves then show a hang.
+            extra_seconds = LONG_CALL_SECONDS if calls.failing_writes.stored_at > began else 0.0
+            with suppress(ShardUnavailable):
+                if not await calls.run(Call("fsync", None, Purpose.READ, extra_seconds), probe):
+                    self._note_storage_failure()
+
+    async def _watch_writes(self, calls: StorageCalls) -> None:
+        while True:
+            await asyncio.sleep(self._times.look)
+            calls.failing_writes.look(self.storage_problems)
 
     def _look_at_disk(self) -> None:
         if not self._find_disk_problem():  # otherwise it would measure, and write to, another disk

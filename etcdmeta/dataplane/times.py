@@ -24,6 +24,18 @@ class DataPlaneTimes(CopyTimes, AgentTimes):
     shortest_yield: float = 0.002
     """How long a background call lets writes go first, however quick the previous one was."""
 
+    disk_probe: float = 10.0
+    """The pause between two small files with which a node tests its disk."""
+
+    failing_writes: float = 5.0
+    """A storage fails if all its writes have for so long. The first, quick tries of one catch-up span this time."""
+
+    first_trial_pause: float = 30.0
+    """How long a storage that fails every write is reported before its first trial. It about doubles with each one."""
+
+    longest_trial_pause: float = 300.0
+    """The longest of these pauses. A node that then sees no failure for so long forgets the earlier ones."""
+
     # --- Other nodes
 
     send_timeout: float = DEFAULT_SEND_TIMEOUT_SECONDS

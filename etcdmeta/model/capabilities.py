@@ -30,6 +30,7 @@ class Impairment(StrEnum):
     """Other nodes say so. `etcdmeta.model.unreachable` has the rule."""
     DISK_UNWRITABLE = "unwritable"
     DISK_FULL = "full"
+    STORAGE_FAILS = "fails"
     STORAGE_PROBLEM = "storage"
     """Of a kind that only a newer version knows."""
 
@@ -94,6 +95,8 @@ def _describe(impairment: Impairment) -> _ImpairmentInfo:
             return _with_readable_storage("disk unwritable", is_source=False)  # An export writes the gate's file.
         case Impairment.DISK_FULL:
             return _with_readable_storage("disk full", is_source=True)
+        case Impairment.STORAGE_FAILS:
+            return _with_readable_storage("storage fails", is_source=True)
         case Impairment.STORAGE_PROBLEM:
             return _with_readable_storage("storage problem", is_source=True)
         case _:

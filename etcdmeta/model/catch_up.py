@@ -46,6 +46,7 @@ _REASONS_OF_IMPAIRMENTS = {
     Impairment.UNREACHABLE: NoCatchUp.UNREACHABLE,
     Impairment.DISK_UNWRITABLE: NoCatchUp.DISK_UNWRITABLE,
     Impairment.DISK_FULL: NoCatchUp.DISK_FULL,
+    Impairment.STORAGE_FAILS: NoCatchUp.STORAGE_FAILS,
 }
 """The reason for each impairment. One that is not listed gives `NoCatchUp.TAKES_NO_WRITES`."""
 

@@ -575,6 +575,8 @@ class StorageProblemKind(StrEnum):
     """The disk refuses writes, for example because it is mounted read-only. What it holds can still be read."""
     FULL = "full"
     """The disk has no room for more data. What it holds can still be read."""
+    FAILS = "fails"
+    """The storage fails every write, although its disk takes them. What it holds can still be read."""
 
 
 class StorageProblem(FrozenModel):
@@ -587,12 +589,11 @@ class StorageProblem(FrozenModel):
     @property
     def summary(self) -> str:
         """A few words for screens, such as "disk full"."""
-        is_about_disk = self.kind in (
-            StorageProblemKind.MISSING,
-            StorageProblemKind.UNWRITABLE,
-            StorageProblemKind.FULL,
-        )
-        return f"disk {self.kind}" if is_about_disk else f"storage {self.kind}"
+        return f"disk {self.kind}" if self.is_about_disk else f"storage {self.kind}"
+
+    @property
+    def is_about_disk(self) -> bool:
+        return self.kind in (StorageProblemKind.MISSING, StorageProblemKind.UNWRITABLE, StorageProblemKind.FULL)
 
     @property
     def prevents_reads(self) -> bool:

@@ -570,7 +570,7 @@ class DatabaseNode(BaseNode):
         self._parts.push_async_callback(peers.close)
         transfer = RowTransfer(store, node_id, shards, peers, self._times, gate.has_missed_a_start)
         start_serving = partial(self._start_serving_rows, gate, shards, guarded, peers)
-        return EngineParts(peers.client, transfer, searched_shards=shards, start_serving=start_serving)
+        return EngineParts(peers.client, transfer, shards, shards.calls, start_serving)
 
     def _open_digests(self, gate: Gate, shards: LocalShards) -> None:
         assert self._directory is not None

@@ -52,7 +52,7 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``usesGate``: whether its database follows the protocol that loses no points while shards move.
     - ``maintenanceUntil``, ``maintenanceReason``: null unless a maintenance period is running.
     - ``damagedShards``: at how many of its shards the node has found damage that has not healed yet.
-    - ``storageProblems``: whether its disk is missing, unwritable or full, or its storage hangs; the worst first.
+    - ``storageProblems``: a missing, unwritable or full disk, or a storage that hangs or fails; the worst first.
     - ``weight``: its share of the shards is in proportion to this number.
     - ``diskUsedPercent``: how full the disk with its shards is, rounded up. ``diskLevel``: below-low, above-low (the
       low watermark), or above-high. ``diskDatabaseBytes``: the part of ``diskUsedBytes`` that its database takes. Each

@@ -334,7 +334,7 @@ def _list_serving_rules(status: ShardStatus) -> Iterator[str]:
     if any(problem.prevents_reads for problem in problems):
         yield "One whose storage hangs does not serve it, nor does one whose disk is missing."
     if not all(problem.prevents_reads for problem in problems):
-        yield "One with a full or unwritable disk only serves reads."
+        yield "One with a full or unwritable disk, or whose storage fails writes, only serves reads."
     serving = [owner for owner in status.owners if owner.serves]
     if serving and not any(owner.capabilities.takes_writes for owner in serving):
         yield "So writes to this shard fail."

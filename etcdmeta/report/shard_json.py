@@ -50,8 +50,8 @@ class ShardOwnerItem(Item):
     - ``databaseProblem``: null unless the node is down because the check of its database fails.
     - ``damage``: why the node has found its copy damaged; null if it has not, or if the copy has healed. ``serves`` is
       false for a damaged owner, whatever its status.
-    - ``storageProblem``: null, or the worst that its node reports: missing, hangs, unwritable, or full. Only with the
-      last two may ``serves`` be true.
+    - ``storageProblem``: null, or the worst that its node reports: missing, hangs, unwritable, full, or fails. Only
+      with the last three may ``serves`` be true.
     - ``sizeBytes``: what this copy takes on its node's disk; null if that is unknown.
     - ``impairment``: null, or why its node only half works: unreachable, or the kind of a storage problem.
     - ``misplaced``: its node does not match the node selector of the policy.

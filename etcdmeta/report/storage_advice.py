@@ -1,4 +1,4 @@
-"""What to do about a node whose storage hangs, or whose disk is missing, unwritable or full."""
+"""What to do about a node whose storage hangs or fails, or whose disk is missing, unwritable or full."""
 
 from __future__ import annotations
 
@@ -7,16 +7,20 @@ from collections.abc import Iterator
 from etcdmeta.model.disks import DiskLevel, level_of
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import Node, StorageProblem, StorageProblemKind
-from etcdmeta.model.health import (
-    ShardStatus,
-    format_seconds,
-)
+from etcdmeta.model.health import ShardStatus, format_seconds
 from etcdmeta.model.leftover_files_rules import is_known_to_use_copying
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.shard_statuses import evaluate_node_shards
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.quoting import quote_text
 from etcdmeta.report.advice import Advice, find_target_nodes
+
+_FIRST_STEPS: dict[str, str] = {
+    StorageProblemKind.MISSING: "Mount its disk again. If the disk is there and this stays, restart its database.",
+    StorageProblemKind.UNWRITABLE: "If the kernel's log has an error of that disk, stop the node, unmount the disk, "
+    "run fsck, mount it and start the node. Otherwise correct the mount options or the folder's rights.",
+    StorageProblemKind.FAILS: "Read the log of its database, and remove the cause.",
+}
 
 
 def _can_drain(snapshot: Snapshot, node_id: int, now: int) -> bool:
@@ -83,13 +87,9 @@ def _start_with_new_disk(snapshot: Snapshot, node: Node, now: int) -> Advice:
 def mend_storage(snapshot: Snapshot, node: Node, now: int) -> Advice:
     """Return the first step for a node with a storage problem."""
     problems = snapshot.storage_problems(node.id)
-    step = "Check its disk and the log of its database."
+    step = _FIRST_STEPS.get(problems[0].kind, "Check its disk and the log of its database.")
     if problems[0].kind == StorageProblemKind.FULL:
         step = _first_step_for_full_disk(snapshot, node)
-    elif problems[0].kind == StorageProblemKind.MISSING:
-        step = "Mount its disk again. If the disk is there and this stays, restart its database."
-    elif problems[0].kind == StorageProblemKind.UNWRITABLE:
-        step = "Read the kernel's log. Mount the disk for writing, or correct the rights and attributes of its folder."
     facts = "; ".join(_describe_storage_problem(problem, now) for problem in problems)
     return Advice(remark=f"n{node.id} ({node.host}): {facts}. {step} It then catches up by itself.")
 

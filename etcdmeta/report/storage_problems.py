@@ -1,4 +1,4 @@
-"""The nodes whose storage hangs, or whose disk is missing, unwritable or full, as items and as words."""
+"""The nodes whose storage hangs or fails, or whose disk is missing, unwritable or full, as items and as words."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from etcdmeta.report.verdicts import Steps, Trouble
 class StorageProblemItem(Item):
     """What a node reports about its storage. The node stays live.
 
-    - ``kind``: missing (its disk), hangs, unwritable, or full.
+    - ``kind``: missing (its disk), hangs, unwritable, full, or fails (its storage, at every write).
     - ``summary``: the same in a few words. ``detail``: what the node has observed; it may be empty.
     - ``since``: by the node's clock.
     """

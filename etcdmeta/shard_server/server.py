@@ -170,7 +170,7 @@ class ShardServer(BaseNode):
             return _Serving(owner, coordinator, calls)
 
         transfer = EntryTransfer(self.store, self.node_id, self._engine, storage, peers)
-        return EngineParts(peers, transfer, searched_shards=None, start_serving=start_serving)
+        return EngineParts(peers, transfer, searched_shards=None, storage_calls=storage, start_serving=start_serving)
 
     def _get_gate(self) -> Gate:
         assert self._gate is not None  # Nothing calls the engine before there is one.

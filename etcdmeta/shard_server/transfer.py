@@ -35,6 +35,10 @@ class EntryTransfer(ShardTransfer):
         self._peers = peers
 
     async def copy(self, job: CopyJob) -> None:
+        with self._calls.receiving_copy(job.shard.id):
+            await self._copy(job)
+
+    async def _copy(self, job: CopyJob) -> None:
         shard_id, source = job.shard.id, Destination(job.source.node_id, job.source.host, job.ticket)
         headway = take_over_headway(job)
         create = partial(self._engine.create_if_missing, shard_id)

@@ -132,7 +132,7 @@ QUOTES = {
         node_show=["live (unreachable)", "connection refused"],
     ),
     "A node's disk refuses writes": Quotes(
-        shard_status=["disk unwritable:", "Mount the disk for writing"],
+        shard_status=["disk unwritable:", "run fsck"],
         health=["DEGRADED", "disk unwritable:", "only if its storage stays like this"],
         shard_explain=["its disk refuses writes"],
         node_show=["live (disk unwritable)"],

@@ -260,7 +260,7 @@ def test_an_unwritable_disk_is_a_storage_problem(rig, monkeypatch, number):
         for database in (shard.database, other_shard.database):
             partner.write(database, make_points(1, first=5), timeout=TIMEOUT)
         screen = wait_for_screen(rig, "health", 10, f"disk unwritable: n{broken.node_id}", os.strerror(number).lower())
-        assert "Mount the disk for writing" in screen
+        assert "run fsck" in screen
         wait_for_screen(rig, "node list", 0, f"n{broken.node_id} live (disk unwritable")
         wait_until(lambda: read_metrics(partner) == {(str(broken.node_id), "unwritable")})
 

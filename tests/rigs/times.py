@@ -8,7 +8,7 @@ from tests.rigs.waiting import TIMEOUT
 
 def patient_times(**changes):
     """With these, a busy machine causes no mark and no hang, and no report of a problem."""
-    long_waits = dict.fromkeys(("hang", "disk_hang", "lasting_problem"), 4 * TIMEOUT)
+    long_waits = dict.fromkeys(("hang", "disk_hang", "lasting_problem", "failing_writes"), 4 * TIMEOUT)
     return NodeTimes(**{"send_timeout": TIMEOUT} | long_waits | changes)
 
 

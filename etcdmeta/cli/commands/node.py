@@ -76,8 +76,8 @@ def list_(
     node that lost its lease or was restarted three times in ten minutes, outside maintenance, is flapping. GENERATION
     is the one that the node last reported; LAG is how far that is behind. In a large cluster, most nodes report only
     "current" or "behind". "(database)" means that the agent runs, but its check of the database fails. "(unreachable)"
-    means that other nodes cannot reach it. "(disk missing)", "(storage hangs)", "(disk unwritable)" and "(disk full)"
-    are what a live node reports about its storage; node show has the ways out. DISK is how full the disk with its
+    means that other nodes cannot reach it. "(disk missing)", "(disk unwritable)", "(disk full)", "(storage hangs)" and
+    "(storage fails)" are what a live node reports; node show has the ways out. DISK is how full the disk with its
     shards is, or ? if that is unknown. Above the low watermark (85 %, "> low"), a node gets new shards only if no other
     can take them. Above the high one (90 %, "> high"), plan rebalance moves shards away from it. SIZE is the sum of its
     copies. WRITTEN/S and READ/S are the points per second of its clients. "(busy)" means that it refuses writes because

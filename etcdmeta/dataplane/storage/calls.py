@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from etcdmeta import clock
+from etcdmeta.dataplane.storage.failing_writes import FailingWritesCheck
 from etcdmeta.dataplane.storage.hangs import Call, HangWatch
 from etcdmeta.dataplane.storage.turns import Purpose, Turns
 from etcdmeta.dataplane.times import DataPlaneTimes
@@ -27,6 +28,10 @@ T = TypeVar("T")
 MAX_THREADS = 32
 _LOG_INTERVAL_SECONDS = 60.0
 """How often the same kind of failure is logged, whichever shards it concerns."""
+
+
+class NoRoom(ShardUnavailable):
+    """The node has not called its storage, because the work would fill the disk."""
 
 
 class StorageCalls:
@@ -50,6 +55,8 @@ class StorageCalls:
         self._threads = make_storage_threads(MAX_THREADS)
         self._turns = Turns(MAX_THREADS)
         self._hangs = HangWatch(reports, on_stuck=lambda: self._turns.refuse(self._find_refusal), times=times)
+        self.failing_writes = FailingWritesCheck(reports, times)
+        self._copy_targets: set[int] = set()
         self._running: set[asyncio.Future[Any]] = set()
         self._is_closed = False
         self._background = Throttle(times.yield_per_work, shortest=times.shortest_yield, longest=times.longest_yield)
@@ -92,6 +99,15 @@ class StorageCalls:
         while not results:
             await self.run(call, step_or_work)
         return results.pop()
+
+    @contextmanager
+    def receiving_copy(self, shard_id: int) -> Iterator[None]:
+        """Counts each failed call for the shard as a failed write, because a copy may fail before it stores a point."""
+        self._copy_targets.add(shard_id)
+        try:
+            yield
+        finally:
+            self._copy_targets.discard(shard_id)
 
     # --- The steps of `run`, for work that is chosen only when its turn has come
 
@@ -170,7 +186,7 @@ class StorageCalls:
     def _explain_errors(self, call: Call, work: Callable[[], T]) -> T:
         try:
             with self.timing(call.method):
-                return self._run_on_own_disk(work)
+                result = self._run_on_own_disk(work)
         except PointsRefused:
             raise
         except ShardDamaged as error:  # the gate has logged it
@@ -179,9 +195,15 @@ class StorageCalls:
             raise ShardDamaged(message, value=call.shard_id, remedy=remedy) from error
         except BaseException as error:  # even SystemExit, which would end the event loop without a shutdown
             failure = self.explain_failure(call, error)
+            is_write = call.stores or call.shard_id in self._copy_targets
+            if call.shard_id is not None and is_write and not isinstance(error, NoRoom):
+                self.failing_writes.note_failure(call.shard_id, f"{call}: {describe_error(error)}")
             if isinstance(error, ShardUnavailable):
                 raise
             raise failure from error
+        if call.shard_id is not None and call.stores:
+            self.failing_writes.note_success(call.shard_id)
+        return result
 
     @contextmanager
     def timing(self, method: str) -> Iterator[None]:

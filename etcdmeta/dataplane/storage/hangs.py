@@ -32,6 +32,7 @@ class Call(NamedTuple):
     - ``extra_seconds``: how much longer than an ordinary call it may take.
     - ``is_continued``: a background call continues a request that has already let writes go first.
     - ``ends_at_hang``: the caller has other shards to see to, and loses nothing if it does not get the result.
+    - ``stores``: it stores points, so its outcome shows whether the storage takes writes.
     """
 
     method: str
@@ -40,6 +41,7 @@ class Call(NamedTuple):
     extra_seconds: float = 0.0
     is_continued: bool = False
     ends_at_hang: bool = False
+    stores: bool = False
 
     def __str__(self) -> str:
         return f"{self.method}()" if self.shard_id is None else f"{self.method}() of shard {self.shard_id}"

@@ -141,7 +141,7 @@ class JoinedMerges(Generic[Items]):
 
 def make_merge_call(method: str, shard_id: int, size: int, purpose: Purpose) -> Call:
     """Makes a call that stores ``size`` bytes."""
-    return Call(method, shard_id, purpose, extra_seconds=size // _SLOWEST_BYTES_PER_SECOND)
+    return Call(method, shard_id, purpose, extra_seconds=size // _SLOWEST_BYTES_PER_SECOND, stores=True)
 
 
 def _list_items(writes: Sequence[_Write[Items]]) -> list[Items]:

@@ -1,7 +1,8 @@
 """Notices that the disk with a node's shards refuses writes although it has room, and that it takes them again.
 
 The errors of a storage are not enough: a node that is idle or marked gets no writes that could fail or succeed. The
-permissions of the folder are not enough either, because a failing disk can refuse writes that they allow.
+permissions of the folder are not enough either, because a failing disk can refuse writes that they allow. Since
+Linux 6.12, even an ext4 that has gone read-only after an error looks writable to `os.access` and `os.statvfs`.
 """
 
 from __future__ import annotations
@@ -20,8 +21,12 @@ log = logging.getLogger("etcdmeta.node")
 
 LOOKS_WITH_WRITES = 5
 """So many probes in a row must succeed, because a failing disk still takes some writes."""
-_REFUSALS = frozenset({errno.EROFS, errno.EPERM, errno.EACCES, errno.EIO})
-"""A read-only file system, an immutable folder, a lack of rights, and a failing device."""
+_REFUSALS = frozenset(
+    {errno.EROFS, errno.EPERM, errno.EACCES, errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)}
+)
+"""A read-only file system, an immutable folder, a lack of rights, a failing device, and a corrupt file system."""
+_REGULAR_PROBE_BYTES = 4096
+"""One block. Some file systems would keep less in their metadata."""
 
 
 class UnwritableDiskCheck:
@@ -35,7 +40,7 @@ class UnwritableDiskCheck:
         self._has_storage_failed = threading.Event()
 
     def note_failure(self) -> None:
-        """For any error of the storage, from any thread. The next look finds out whether the disk was the cause."""
+        """For an error of the storage or the probe, from any thread. The next look tests the disk."""
         self._has_storage_failed.set()
 
     def look(self) -> None:
@@ -78,6 +83,14 @@ def is_unwritable(folder: Path) -> bool:
         return False
 
 
+def takes_small_file(folder: Path) -> bool:
+    """The regular probe. Blocks until the file is durable. If it fails, the checks of the disk must find the cause."""
+    try:
+        return not write_probe_file(folder, _REGULAR_PROBE_BYTES)
+    except OSError:
+        return False
+
+
 def _find_refusal(folder: Path) -> str:
     """Why the disk refuses a small file; empty if it takes it, or only lacks the space. Raises OSError otherwise."""
     try:
@@ -85,5 +98,5 @@ def _find_refusal(folder: Path) -> str:
     except OSError as error:
         if error.errno not in _REFUSALS:
             raise
-        return os.strerror(error.errno).lower()
+        return os.strerror(error.errno or 0).lower()
     return ""

@@ -90,7 +90,8 @@ class RowTransfer(ShardTransfer):
 
     async def copy(self, job: CopyJob) -> None:
         try:
-            await self._copy_all(job)
+            with self._shards.calls.receiving_copy(job.shard.id):
+                await self._copy_all(job)
         except Exception as error:
             take_over_headway(job).has_lost_link = is_link_failure(error)
             raise

@@ -5,12 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from etcdmeta.agent.disk_space import read_space
-from etcdmeta.errors import ShardUnavailable
+from etcdmeta.dataplane.storage.calls import NoRoom
 from etcdmeta.model.disks import AMPLE_ROOM_UP_TO, HIGH_WATERMARK, LAST_RESERVE_BYTES
-
-
-class NoRoom(ShardUnavailable):
-    """Healing would fill the disk."""
 
 
 def require_room(folder: Path, more_bytes: int = 0) -> None:

@@ -6,6 +6,7 @@ import gzip
 from collections.abc import Iterable
 
 from etcdmeta.callbacks import run_callback
+from etcdmeta.dataplane.storage.calls import NoRoom
 from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.durable_files import make_private_folder, sync_folder, write_atomically
 from etcdmeta.errors import ShardDamaged
@@ -16,7 +17,7 @@ from etcdmeta.node.storage.base import ColumnStorage
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.intact_rows import BlockingPages, IntactRows
 from etcdmeta.node.storage.rescue_file import encode_page, load_pages
-from etcdmeta.node.storage.room import NoRoom, require_room
+from etcdmeta.node.storage.room import require_room
 from etcdmeta.node.storage.shard_state import SalvageSteps
 from etcdmeta.replication.markers import MarkerFolder
 

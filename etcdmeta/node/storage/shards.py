@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
-import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
@@ -20,7 +18,6 @@ from etcdmeta.dataplane.storage.merges import JoinedMerges, make_merge_call
 from etcdmeta.dataplane.storage.sizes import LocalSizes
 from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.dataplane.streams import WORKING
-from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import EtcdMetaError, ShardDamaged, ShardUnavailable
 from etcdmeta.model.storage_reports import ProblemReports
 from etcdmeta.model.times import MAX_TIME
@@ -95,7 +92,7 @@ class LocalShards:
         self._list_reported = list_reported
         self._catalog = ShardCatalog(storage, on_damage)
         self.stored = self._catalog.recorded
-        self._calls = StorageCalls(reports, on_failure, times, require_disk, on_duration)
+        self.calls = self._calls = StorageCalls(reports, on_failure, times, require_disk, on_duration)
         self._merges = JoinedMerges[Batch](
             self._calls, "merge", self._store_written, self._measure_page, attrgetter("nbytes")
         )
@@ -105,7 +102,6 @@ class LocalShards:
         self.files = LocalFiles(self._catalog, self._calls)
         self.compactions = LocalCompactions(self._catalog, self._calls, self.deletions, times)
         self.sizes = LocalSizes(self._catalog, "shard_bytes", require_disk, times)
-        self._last_stored_at = -math.inf
 
     def close(self) -> None:
         """Makes all methods fail from now on, also those that are waiting. Running calls of the storage continue."""
@@ -138,7 +134,7 @@ class LocalShards:
         # This comes before equal keys are reduced, or a deleted row could be acknowledged behind a newer one.
         if (refusal := shard.tombstones().all.find_refusal(rows)) is not None:
             raise refusal
-        self._store(shard, replace_column(rows, "checked", pa.repeat(TRUE, len(rows))))
+        shard.merge(replace_column(rows, "checked", pa.repeat(TRUE, len(rows))))
 
     def _find_budget(self, shard_id: int) -> PageBudget:
         return PageBudget.AS_COLUMNS if self.has_columns(shard_id) else PageBudget.AS_ROWS
@@ -152,7 +148,7 @@ class LocalShards:
 
         def merge(page: Batch) -> None:
             if kept := shard.tombstones().all.remove_covered(page):
-                self._store(shard, kept)
+                shard.merge(kept)
 
         budget = self._find_budget(shard_id)
         # The source may have sent a larger page than this storage takes at once.
@@ -178,10 +174,6 @@ class LocalShards:
     def count_stored_bytes(self, shard_id: int) -> int:
         """Returns the memory of all rows that this process has stored in the shard."""
         return self._catalog.peek(shard_id).stored_bytes
-
-    def _store(self, shard: CheckedShard, rows: Batch) -> None:
-        shard.merge(rows)
-        self._last_stored_at = clock.monotonic()
 
     # --- Reading
 
@@ -457,15 +449,11 @@ class LocalShards:
         catalog = self._catalog
         await self._check_all(catalog.find_unopened, CheckedShard.check)
         while True:
-            looked_at = clock.monotonic()
             self.deletions.resume_erasures()
             await self._report_forgotten_damage()
             if isinstance(catalog.storage, ColumnStorage):
                 await self._check_all(catalog.take_next_recorded, CheckedShard.check_each_file)
             await asyncio.sleep(max(self._times.file_search, self._estimate_listing_seconds()))
-            if self._last_stored_at < looked_at:
-                with suppress(ShardUnavailable):
-                    await self._calls.run(Call("fsync", None, Purpose.READ), self._touch_folder)
 
     async def list_present(self) -> set[int]:
         """See `SearchedShards`."""
@@ -495,12 +483,6 @@ class LocalShards:
         for shard_id in self._catalog.find_failed().difference(self._list_reported()):
             with suppress(ShardUnavailable):
                 await self._check(shard_id, Purpose.BACKGROUND, CheckedShard.report_again)
-
-    def _touch_folder(self) -> None:
-        """Writes to the disk. A listing comes from the kernel's memory, so it works on a disk that hangs."""
-        with suppress(OSError):  # only a hang matters here
-            os.utime(self._catalog.storage.folder)
-            sync_folder(self._catalog.storage.folder)
 
     async def _check_all(self, find: Callable[[], set[int]], check: Callable[[CheckedShard], None]) -> None:
         """Checks the shards that ``find`` returns, the newest first. Errors are in the log, and damage is reported."""

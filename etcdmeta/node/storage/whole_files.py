@@ -94,7 +94,7 @@ class LocalFiles:
             shard.adopt_whole_file(sent.file, sent.content, request.find_times(sent.file))
 
         self._catalog.last_transfer_at[shard_id] = clock.monotonic()
-        await self._calls.run(Call("adopt_whole_file", shard_id, Purpose.BACKGROUND), adopt)
+        await self._calls.run(Call("adopt_whole_file", shard_id, Purpose.BACKGROUND, stores=True), adopt)
 
     async def take_over_digests(self, shard_id: int, windows: Windows, offers: Sequence[OfferedDigest]) -> None:
         """Saves those of the windows in which this node has exactly the source's files."""
