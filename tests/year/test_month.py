@@ -100,6 +100,10 @@ def test_a_month(start):
         cluster.store.alter_policy(DATABASE, "autogen", max_size=MAX_SIZE + YEAR_BYTES)
         lengths = {group.id: group.end - group.start for group in cluster.policy.groups()}
         assert backfill_a_year(cluster, began) <= 53
+        cluster.send_sizes()
+        (warning,) = find_rule_warnings(cluster.store.latest(), cluster.now())
+        assert "shards of up to 7.0 GiB, over 4 times its shard size" in warning
+        cluster.store.alter_policy(DATABASE, "autogen", shard_size=SIZE)
         cluster.run_with_load(3 * DAY, steady)
         assert cluster.policy.group_at(cluster.now()).id not in lengths
         assert cluster.deleted[-1].end < began, "the oldest groups were created last, and must be deleted first"

@@ -153,7 +153,7 @@ class TieredCluster(WrittenCluster):
             changes = sizes.items() ^ self._copy_sizes[node].items()
             self._changed_pages[node].update(page_of(shard_id) for shard_id, _ in changes)
             self._copy_sizes[node] = sizes
-        self._send_sizes()
+        self.send_sizes()
 
     def _end_step(self):
         self.counts["steps"] += 1

@@ -135,9 +135,9 @@ class WrittenCluster(SimulatedCluster):
             for shard in group.shards:
                 if shard.id not in self.bytes:
                     self._store_bytes(shard, 0)
-        self._send_sizes()
+        self.send_sizes()
 
-    def _send_sizes(self):
+    def send_sizes(self):
         epoch, commands = self.store.latest().position.epoch, []
         for node in sorted(self.up):
             commands += ReportSizes.split(node, epoch, self._changed_pages[node], self._copy_sizes[node])
