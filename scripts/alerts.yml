@@ -415,6 +415,16 @@ groups:
         annotations:
           summary: "disk unwritable: node {{ $labels.node }}"
           description: "It serves reads, and stores no points. Read the kernel's log. `etcdmeta node show {{ $labels.node }}` shows the ways out."
+      # The range bridges the trials. The cause "storage" is one that only a newer release knows.
+      - alert: EtcdmetaStorageFails
+        expr: max by (job, node) (last_over_time(etcdmeta_node_impaired{cause=~"fails|storage"}[90s]))
+        for: 2m
+        labels:
+          trouble: storage
+          severity: warning
+        annotations:
+          summary: "storage fails: node {{ $labels.node }}"
+          description: "It serves reads, and stores no points. Read the log of its database. `etcdmeta node show {{ $labels.node }}` shows the ways out."
       - alert: EtcdmetaStorageHangs
         expr: max by (job, node) (last_over_time(etcdmeta_storage_hangs[90s]))
         for: 2m

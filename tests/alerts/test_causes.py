@@ -167,6 +167,12 @@ CAUSES = {
         LONG,
         ends_within=2,
     ),
+    "a storage fails every write": Cause(
+        "node_impaired node=1 cause=fails: stale→1; service_waiting service=stuck: 0→1; blocked_hand_overs: 0→1",
+        ("StorageFails",),
+        LONG,
+        ends_within=2,
+    ),
     "a node is unreachable": Cause(
         "node_impaired node=1 cause=unreachable: stale→1; node_problem node=2 kind=unreachable: stale→1; "
         "node_problem node=3 kind=unreachable: stale→1; service_waiting service=stuck: 0→1; blocked_hand_overs: 0→1",

@@ -149,6 +149,7 @@ CASES = {
     ),
     "DatabaseDown": lasting("nodes_down cause=database", 1, "nodes_down cause=maintenance: 1"),
     "StorageHangs": (4, *returning("storage_hangs node=2")),
+    "StorageFails": (4, *returning("node_impaired node=2 cause=fails")),
     "DiskUnwritable": (4, *returning("node_impaired node=2 cause=unwritable")),
     "NodeUnreachable": (
         4,
