@@ -31,7 +31,9 @@ def find_member_troubles(found: ClusterHealth, quota: int, *, any_version: bool)
             kind = Kind.ETCD_VULNERABLE if _OF_SECURITY.keys() >= set(defects) else Kind.ETCD_DEFECTS
             yield Trouble.of(kind, version, endpoints, "; ".join([*defects, _UPGRADE_ADVICE]))
     if len(found.reporting) < len(found.answering) and not any_version:
-        yield Trouble.of(Kind.UNCHECKED, "etcd's version, leader and size, which it shows only to its user root")
+        yield Trouble.of(
+            Kind.UNCHECKED, "etcd's version, leader and size, which this user can get neither by a call nor over HTTP"
+        )
     if len(versions) > 1:
         programs = "agents" if found.are_agents else "members"
         yield Trouble.of(Kind.UPGRADE, f"{programs} of different versions: {', '.join(versions)}")

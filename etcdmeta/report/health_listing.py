@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 class EtcdMemberItem(Item, kind="HealthList", plural="endpoints"):
     """What an endpoint answered. If it did not answer, ``problem`` is the reason and the other fields are null.
 
-    If it answered, but etcd shows the status of its members only to the user root, all but ``alarms`` are null.
+    If it answered, but etcd hides its status from this user, all but ``alarms`` are null.
 
     ``dbSize``, ``dbSizeInUse`` and ``quota`` are in bytes. ``downgradeTo`` is the target version of a downgrade in
     progress. etcd reports it and ``quota`` since 3.6. For an agent, these four, ``leader`` and ``learner`` are null,

@@ -11,7 +11,7 @@ from etcdmeta.commands.node_selector_notices import warn_of_node_selectors
 from etcdmeta.commands.shard_size_notices import warn_of_shard_sizes
 from etcdmeta.model.certificates import FirstEnd
 from etcdmeta.model.entities import MAX_NAMED_IDS, NodeProblem
-from etcdmeta.model.expiry import classify_expired
+from etcdmeta.model.expiry import OVERDUE_AFTER, classify_expired, expired_groups
 from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.node_problems import list_problems
 from etcdmeta.model.other_etcd import find_etcd_split, find_move_away
@@ -165,10 +165,14 @@ def _find_cluster_troubles(snapshot: Snapshot) -> Iterator[Trouble]:
 def find_policy_troubles(snapshot: Snapshot, now: int) -> Iterator[Trouble]:
     """The rules of retention policies that are not kept."""
     left = len(classify_expired(snapshot, now).unusual)
-    if left and left > (most := max_groups_per_pass(snapshot)) and not snapshot.is_held:
+    may_delete = not snapshot.is_held and not (snapshot.cluster and snapshot.cluster.read_only)
+    if may_delete and left and left > (most := max_groups_per_pass(snapshot)):
         yield Trouble.of(Kind.RETENTION, cap_reached_message(left, most))
+    elif may_delete and (overdue := sum(1 for _ in expired_groups(snapshot, now - OVERDUE_AFTER))):
+        words = f"retention has not deleted {pluralize(overdue, 'shard group')} that expired over 2 h ago"
+        yield Trouble.of(Kind.RETENTION, words, steps=[Advice("etcdmeta agent status", "it must run every 30 min")])
     yield from (Trouble.of(Kind.RETENTION, words) for words in warn_of_max_sizes(snapshot, now))
     yield from (Trouble.of(Kind.SHARD_SIZE, words) for words in warn_of_shard_sizes(snapshot, now))
     yield from (Trouble.of(Kind.NODE_SELECTOR, words) for words in warn_of_node_selectors(snapshot))
-    for overdue in find_overdue_moves(snapshot, now):
-        yield Trouble.of(Kind.MOVES_STUCK if overdue.is_stuck else Kind.MOVES_WAIT, overdue.text)
+    for moves in find_overdue_moves(snapshot, now):
+        yield Trouble.of(Kind.MOVES_STUCK if moves.is_stuck else Kind.MOVES_WAIT, moves.text)

@@ -392,6 +392,8 @@ class ServiceRunner:
         is_explained = waits_for_etcd or refuses_all_changes(error)
         status.failures_in_a_row = 0 if is_explained else status.failures_in_a_row + 1
         status.waits_for_etcd = waits_for_etcd
+        if has_begun and not (is_explained or service.is_job):  # The node then reports it. A job has its own record.
+            self._supervisor.note_failure(worker.work_name, error, retry_in=MAX_RETRY_DELAY_SECONDS)
         status.failures += 1
         maximum = min(MAX_RETRY_DELAY_SECONDS, service.interval or MAX_RETRY_DELAY_SECONDS)
         return backoff_delay(worker.failed_tries, random.random(), first=2.0, maximum=maximum)

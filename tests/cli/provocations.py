@@ -24,7 +24,7 @@ from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.commands.verification import ReportFinding
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.embedded import Cluster
-from etcdmeta.errors import Unavailable
+from etcdmeta.errors import Refused, Unavailable
 from etcdmeta.model.durations import DAY, HOUR, SECOND, Duration
 from etcdmeta.model.entities import (
     JobReport,
@@ -353,6 +353,18 @@ def break_retention(scene: Scene) -> None:
     scene.wait_for_problem("work-fails")
 
 
+def refuse_retention(scene: Scene) -> None:
+    """Unlike an unexpected error, this does not end the thread of the service."""
+
+    def refuse(*_):
+        raise Refused("no")
+
+    scene.monkeypatch.setattr(RetentionService, "run", refuse)
+    scene.monkeypatch.setattr("etcdmeta.services.runner.backoff_delay", lambda *_, **__: 0.01)
+    scene.start_node()
+    scene.wait_for_problem("work-fails")
+
+
 def leave_upgrade_unfinished(scene: Scene) -> None:
     scene.create()
     require_schema(scene.store, SCHEMA_VERSION - 1)
@@ -493,6 +505,13 @@ def shorten_duration(scene: Scene) -> None:
     scene.create(group_duration="1d")
     for days in range(5, 17):
         scene.add_group(days)
+    scene.store.alter_policy("metrics", "autogen", duration="2d")
+
+
+def keep_expired_group(scene: Scene) -> None:
+    """As if retention hung, or failed in an agent that has no node to report it."""
+    scene.create(group_duration="1d")
+    scene.add_group(5)
     scene.store.alter_policy("metrics", "autogen", duration="2d")
 
 

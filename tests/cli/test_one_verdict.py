@@ -85,6 +85,7 @@ MAIN_ROWS = [
     Row("shards-unavailable", CRITICAL, do.kill_both_owners, "1 shard unavailable", ["node-down"], **ALWAYS),
     Row("node-problem", WARNING, do.run_no_services, "no agent runs these services"),
     Row("node-problem", WARNING, do.break_retention, "keeps failing on n1: the service retention"),
+    Row("node-problem", WARNING, do.refuse_retention, "keeps failing on n1: the service retention"),
     Row("job-fails", WARNING, do.let_job_fail, "export has failed 40 times in a row", not_on=[STATUS, METRICS]),
     Row("retention", WARNING, do.exceed_max_size_twice, "deletes nothing above twice the max size", has_way_out=True),
     Row("certificate-expires", WARNING, do.use_certificate_of_one_day, "certificate expires: tls-cert of n1"),
@@ -141,6 +142,7 @@ FURTHER_ROWS = [
 
     Row("read-only", WARNING, do.set_read_only, "the cluster is read-only"),
     Row("retention", WARNING, do.shorten_duration, "not deleted 12 expired shard groups", has_way_out=True),
+    Row("retention", WARNING, do.keep_expired_group, "1 shard group that expired over 2 h ago"),
     Row("moves-stuck", WARNING, do.move_to_missing_nodes, "no joined node", ["node-selector"], has_way_out=True),
     Row("files-kept", WARNING, do.block_hand_over, "cannot be handed over", has_way_out=True),
 
