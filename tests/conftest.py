@@ -11,6 +11,7 @@ from functools import cache
 import pytest
 from xdist import get_xdist_worker_id, is_xdist_worker
 
+from etcdmeta.agent.missing_services import NEEDED_SERVICES
 from etcdmeta.consensus.etcd import EtcdStrategy
 from etcdmeta.embedded import Binaries, Cluster, find_binaries
 from etcdmeta.records.transaction import DeleteRange, Transaction
@@ -109,6 +110,20 @@ def _every_etcd_gets_the_same_verdict() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(etcd_warnings, "find_known_defects", lambda each: find("3.5.30" if each == own() else each))
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_service_is_needed() -> Iterator[None]:
+    """A test starts only the services that it needs. If it is slow, the others would make its cluster degraded."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("etcdmeta.agent.agent.NEEDED_SERVICES", ())
+        yield
+
+
+@pytest.fixture
+def needed_services(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets nodes report missing services, as they do outside the tests."""
+    monkeypatch.setattr("etcdmeta.agent.agent.NEEDED_SERVICES", NEEDED_SERVICES)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -17,10 +17,13 @@ from typing import Final, NamedTuple
 from etcdmeta.model.durations import DAY, HOUR
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.max_size import GroupSize, PolicyUsage, measure_usage
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.retention import FOREVER, is_expired
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import MIN_TIME
 
+MIN_CAP: Final = 10
+CAP_PER_CENT: Final = 5
 MAX_GAP: Final = DAY
 OVERDUE_AFTER: Final = 2 * HOUR
 """Four passes of the retention service."""
@@ -55,6 +58,20 @@ def count_overdue_groups(snapshot: Snapshot, now: int) -> int:
 def find_overdue_excess(usage: PolicyUsage, now: int) -> list[GroupSize]:
     """The groups that exceed the max size even without those that have taken the points of the last two hours."""
     return usage.ended_by(now - OVERDUE_AFTER).find_excess()
+
+
+def cap_reached_message(left: int, cap: int) -> str:
+    """The message for the operator if ``left`` expired groups exceed the cap."""
+    return (
+        f"retention has not deleted {pluralize(left, 'expired shard group')} yet, because one pass deletes at most "
+        f"{cap}; if they should be deleted, `etcdmeta group delete --expired` does so now"
+    )
+
+
+def max_groups_per_pass(snapshot: Snapshot) -> int:
+    """The cap: how many groups one pass may mark as deleted beyond the routine."""
+    groups = sum(policy.group_count() for database in snapshot.databases() for policy in database.policies())
+    return max(MIN_CAP, groups * CAP_PER_CENT // 100)
 
 
 def classify_expired(snapshot: Snapshot, now: int) -> Expiry:

@@ -87,7 +87,7 @@ def _count(snapshot: Snapshot, statuses: Iterable[ShardStatus], now: int) -> Cou
 
 
 def _judge_health(status: ShardStatus, planned: Collection[int]) -> set[Kind]:
-    absent = {owner.node_id for owner in status.owners if not owner.serves or owner.impairment}
+    absent = {owner.node_id for owner in status.owners if not owner.is_up or owner.impairment or owner.catching_up}
     if status.health is Health.DEGRADED and absent and absent.issubset(planned):
         return {Kind.SHARDS_IN_MAINTENANCE}
     return {OF_HEALTH[status.health]} if status.health in OF_HEALTH else set()

@@ -62,8 +62,9 @@ def advise_on_status(facts: Facts, troubles: Sequence[Trouble], max_nodes: int) 
 
 def _shorten_steps(trouble: Trouble) -> Trouble:
     """Those for a disk need a rebalance to be planned, which takes too long for a screen that is redrawn."""
-    is_disk = trouble.kind in (TroubleKind.STORAGE, TroubleKind.DISK_NEARLY_FULL)
-    return replace(trouble, steps=show_nodes(trouble.node_ids, "says how to relieve the disk")) if is_disk else trouble
+    remarks = {TroubleKind.STORAGE: "shows the ways out", TroubleKind.DISK_NEARLY_FULL: "says how to relieve the disk"}
+    remark = remarks.get(trouble.kind)
+    return replace(trouble, steps=show_nodes(trouble.node_ids, remark)) if remark else trouble
 
 
 def _advise_on_underused_nodes(snapshot: Snapshot, now: int) -> Iterator[Advice]:

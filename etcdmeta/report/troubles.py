@@ -11,7 +11,13 @@ from etcdmeta.commands.node_selector_notices import warn_of_node_selectors
 from etcdmeta.commands.shard_size_notices import warn_of_shard_sizes
 from etcdmeta.model.certificates import FirstEnd
 from etcdmeta.model.entities import MAX_NAMED_IDS, NodeProblem
-from etcdmeta.model.expiry import OVERDUE_AFTER, classify_expired, expired_groups
+from etcdmeta.model.expiry import (
+    OVERDUE_AFTER,
+    cap_reached_message,
+    classify_expired,
+    expired_groups,
+    max_groups_per_pass,
+)
 from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.node_problems import list_problems
 from etcdmeta.model.other_etcd import find_etcd_split, find_move_away
@@ -36,7 +42,6 @@ from etcdmeta.report.shard_troubles import find_shard_troubles
 from etcdmeta.report.storage_problems import find_storage_troubles
 from etcdmeta.report.trouble_kinds import TroubleKind as Kind
 from etcdmeta.report.verdicts import Trouble
-from etcdmeta.services.retention import cap_reached_message, max_groups_per_pass
 
 
 class Facts(NamedTuple):
@@ -94,8 +99,9 @@ def _find_node_problems(facts: Facts) -> Iterator[Trouble]:
 
     for reported in select_shown(find_reported_problems(facts.snapshot)):
         of_reporters = (problem for each in reported.reporters for problem in list_problems(facts.snapshot, each))
-        if not facts.filtered or (reported.can_fail_clients and any(map(fails_selected, of_reporters))):
-            kind = Kind.REQUESTS_FAIL if reported.problem.fails_clients else Kind.NODE_PROBLEM
+        kind = Kind.REQUESTS_FAIL if reported.problem.fails_clients else Kind.NODE_PROBLEM
+        effects = (each for each in of_reporters if kind is Kind.NODE_PROBLEM or each.kind == reported.problem.kind)
+        if not facts.filtered or (reported.can_fail_clients and any(map(fails_selected, effects))):
             yield Trouble(kind, reported.describe(), reported.list_steps())
 
 

@@ -30,7 +30,7 @@ from etcdmeta.commands.max_size import ExpireBySize
 from etcdmeta.commands.max_size_notices import explain_excess
 from etcdmeta.consensus.base import Ambiguous
 from etcdmeta.errors import NotFound, RecordUnreadable, Unavailable
-from etcdmeta.model.expiry import classify_expired, expired_groups
+from etcdmeta.model.expiry import cap_reached_message, classify_expired, expired_groups, max_groups_per_pass
 from etcdmeta.model.max_size import measure_usage
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import PolicyView, Snapshot
@@ -41,8 +41,6 @@ from etcdmeta.services.base import ClusterService, PassContext, ServiceNote
 
 log = logging.getLogger(__name__)
 
-MIN_CAP = 10
-CAP_PER_CENT = 5
 GRACE_SECONDS = 24 * 3600
 _CALL_TIMEOUT_SECONDS = 3.0
 
@@ -126,20 +124,6 @@ def _mark_groups(context: PassContext, group_ids: Sequence[int], now: int) -> It
 
 def _count_expired(context: PassContext, now: int) -> int:
     return sum(1 for _ in expired_groups(context.store.latest(), now))
-
-
-def cap_reached_message(left: int, cap: int) -> str:
-    """The message for the operator if ``left`` expired groups exceed the cap."""
-    return (
-        f"retention has not deleted {pluralize(left, 'expired shard group')} yet, because one pass deletes at most "
-        f"{cap}; if they should be deleted, `etcdmeta group delete --expired` does so now"
-    )
-
-
-def max_groups_per_pass(snapshot: Snapshot) -> int:
-    """The cap: how many groups one pass may mark as deleted beyond the routine."""
-    groups = sum(policy.group_count() for database in snapshot.databases() for policy in database.policies())
-    return max(MIN_CAP, groups * CAP_PER_CENT // 100)
 
 
 def _has_deleted_groups(snapshot: Snapshot) -> bool:

@@ -44,39 +44,33 @@ BRIEFLY_TROUBLED_MINUTES = 10
 """After this time, each alert of a trouble fires or is pending."""
 
 
-class Cause(NamedTuple):
-    """How a trouble is named by `health` and `check`, and in the headline of the status page."""
-
-    in_health: str
-    on_page: str
-
-
 CAUSES = {
-    "A node is down": Cause("down: n", "node down: n"),
-    "A database is down, and its agent runs": Cause("database down: n1", "database down: n1"),
-    "A node has missed writes": Cause("1 shard catching up", "catching up: n2"),
-    "A node's disk is missing": Cause("disk missing: n2", "disk missing: n2"),
-    "A node's storage hangs": Cause("storage hangs: n2", "storage hangs: n2"),
-    "A node's disk is above the high watermark": Cause("high watermark: n1", "high watermark: n1"),
-    "A node runs, but is `unreachable`": Cause("unreachable: n2", "unreachable: n2"),
-    "A node's disk refuses writes": Cause("disk unwritable: n2", "disk unwritable: n2"),
-    "A node's disk is full": Cause("disk full: n2", "disk full: n2"),
-    "Clients' writes or reads keep failing": Cause("writes keep failing on n1", "n1 cannot reach n2"),
-    "A copy is damaged": Cause("1 shard with a damaged copy", "damaged: n2"),
-    "The last serving copy is damaged": Cause("1 shard unavailable", "damaged: n1"),
-    "A node is gone for good": Cause("down: n", "node down: n"),
-    "A node was rebuilt with an empty disk, and its agent is refused": Cause("down: n", "node down: n"),
-    "A copy makes no progress": Cause("1 shard with a copy that makes no progress", "no progress"),
-    "Too few nodes for the replication factor": Cause("more replicas than there are nodes", "too few nodes"),
-    "etcd has no majority": Cause("etcd has no", "etcd has no majority"),
-    "etcd is full": Cause("etcd is full", "etcd is full"),
-    "An owner has failed, or a shard has too few owners": Cause("1 shard with a failed copy", "failed: n"),
-    "The last complete copy is gone": Cause("1 shard unavailable", "node down: n1"),
-    "All owners of a shard have failed": Cause("1 shard unavailable", "failed: n1, n2"),
-    "A shard has lost its last owner": Cause("1 shard unavailable", "no owners"),
-    "Two drains overlap, and no node is free": Cause("plan 1 is blocked", "plan 1 is blocked"),
-    "A plan waits, because no node can copy": Cause("1 shard with a copy that makes no progress", "no progress"),
+    "A node is down": "node down: n",
+    "A database is down, and its agent runs": "database down: n1",
+    "A node has missed writes": "1 shard catching up",
+    "A node's disk is missing": "disk missing: n2",
+    "A node's storage hangs": "storage hangs: n2",
+    "A node's disk is above the high watermark": "high watermark: n1",
+    "A node runs, but is `unreachable`": "unreachable: n2",
+    "A node's disk refuses writes": "disk unwritable: n2",
+    "A node's disk is full": "disk full: n2",
+    "Clients' writes or reads keep failing": "writes keep failing on n1",
+    "A copy is damaged": "1 shard with a damaged copy",
+    "The last serving copy is damaged": "1 shard unavailable",
+    "A node is gone for good": "node down: n",
+    "A node was rebuilt with an empty disk, and its agent is refused": "node down: n",
+    "A copy makes no progress": "1 shard with a copy that makes no progress",
+    "Too few nodes for the replication factor": "more replicas than there are nodes",
+    "etcd has no majority": "etcd has no majority",
+    "etcd is full": "etcd is full",
+    "An owner has failed, or a shard has too few owners": "1 shard with a failed copy",
+    "The last complete copy is gone": "1 shard unavailable",
+    "All owners of a shard have failed": "1 shard unavailable",
+    "A shard has lost its last owner": "1 shard unavailable",
+    "Two drains overlap, and no node is free": "plan 1 is blocked",
+    "A plan waits, because no node can copy": "1 shard with a copy that makes no progress",
 }
+"""How `health`, `check` and the headline of the status page name each trouble."""
 
 
 class Quotes(NamedTuple):
@@ -120,7 +114,7 @@ QUOTES = {
         node_show=["live (storage hangs)"],
     ),
     "A node's disk is above the high watermark": Quotes(
-        shard_status=["OK", "disk above the high watermark:", "how to relieve the disk"],
+        shard_status=["DEGRADED", "disk above the high watermark:", "how to relieve the disk"],
         health=["DEGRADED", "disk above the high watermark:", "plan rebalance", "only this frees the space"],
         shard_explain=["nothing to do"],
         node_show=["above the high watermark", "plan rebalance"],
@@ -144,8 +138,8 @@ QUOTES = {
         node_show=["live (disk full)"],
     ),
     "Clients' writes or reads keep failing": Quotes(
-        shard_status=["DEGRADED", "n1 cannot reach n2 at db-2:8088", "either end may be at fault"],
-        health=["DEGRADED", "n1 cannot reach n2 at db-2:8088", "either end may be at fault"],
+        shard_status=["UNAVAILABLE", "n1 cannot reach n2 at db-2:8088", "either end may be at fault"],
+        health=["UNAVAILABLE", "n1 cannot reach n2 at db-2:8088", "either end may be at fault"],
         shard_explain=["n1 cannot reach n2", "writes keep failing on n1", "restart its node with a --host"],
         node_show=["n1 cannot reach n2", "restart its node with a --host"],
     ),
@@ -186,13 +180,13 @@ QUOTES = {
         node_show=["live"],
     ),
     "etcd has no majority": Quotes(
-        shard_status=["UNKNOWN", "etcd has no majority", "showing what the agents know", "not current"],
+        shard_status=["UNAVAILABLE", "etcd has no majority", "showing what the agents know", "not current"],
         health=["UNAVAILABLE", "Start etcd at"],
         shard_explain=["showing what the agents know"],
         node_show=["showing what the agents know"],
     ),
     "etcd is full": Quotes(
-        shard_status=["DEGRADED", "etcd is full"],
+        shard_status=["UNAVAILABLE", "etcd is full"],
         health=["UNAVAILABLE", "etcd is full", "etcdctl alarm disarm"],
         shard_explain=[],
         node_show=[],
@@ -333,11 +327,11 @@ class OperatedSite:
             for quote in quotes:
                 assert quote in " ".join((screen.out + screen.err).split()), screen.out + screen.err
         health, check = self.screens["health"], self.run("etcdmeta check --any-version", timeout=timeout)
-        assert (health.code, check.code) in {(10, 1), (11, 2)}, health.out + check.out
+        assert (screens[0].code, health.code, check.code) in {(10, 10, 1), (11, 11, 2)}, health.out + check.out
         cause = CAUSES[trouble]
-        assert cause.in_health in " ".join(health.out.split()), health.out
-        assert cause.in_health in check.out
-        if screens[0].code != 12:  # without etcd, each further screen would wait for it
+        assert cause in " ".join(health.out.split()), health.out
+        assert cause in check.out
+        if trouble != "etcd has no majority":  # without etcd, each further screen would wait for it
             self.check_no_circle(self.screens, "shard status")
         return screens[0]
 
@@ -378,7 +372,7 @@ class SecuredSite(OperatedSite):
     def check_row(self, trouble: str, *, node: int, timeout: str = "60s", alerts: Collection[str] = ()) -> CliResult:
         """Also check the page, and that only the trouble's alert fires."""
         status = super().check_row(trouble, node=node, timeout=timeout)
-        self._wait_for_page(lambda verdict, text: verdict != "ok" and CAUSES[trouble].on_page in text)
+        self._wait_for_page(lambda verdict, text: verdict != "ok" and CAUSES[trouble] in text)
         if promtool.IS_EXPECTED:
             self._troubled_samples = self._scrape(TROUBLED_MINUTES, has_etcd=trouble != "etcd has no majority")
             alerts = alerts or re.findall(r"`(\w+)`", ALERT_CELLS[trouble])
@@ -451,8 +445,6 @@ def _age_does_not_matter(monkeypatch: pytest.MonkeyPatch) -> None:
     """The screens must not depend on how long a test has run."""
     # Otherwise a node that stops in its first seconds is joining, not down.
     monkeypatch.setattr(health, "JOINING_TIMEOUT", 0)
-    # A test starts only the services that it needs, and after a while the nodes would report the others.
-    monkeypatch.setattr("etcdmeta.agent.agent.NEEDED_SERVICES", ())
 
 
 @pytest.fixture

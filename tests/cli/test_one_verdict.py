@@ -168,7 +168,9 @@ WITHOUT_ALERT |= {"no-majority", "no-answer", "no-room", "shards-degraded", "sha
 
 
 @pytest.fixture
-def scene(cli, etcd_cluster, etcd_prefix, etcd_cluster_factory, tmp_path, monkeypatch) -> Iterator[Scene]:
+def scene(
+    cli, etcd_cluster, etcd_prefix, etcd_cluster_factory, tmp_path, monkeypatch, needed_services
+) -> Iterator[Scene]:
     monkeypatch.setattr("etcdmeta.model.health.JOINING_TIMEOUT", 0)  # so that a new node can be down
     monkeypatch.setattr("etcdmeta.page.server.MEMBERS_SECONDS", 0.5)
     monkeypatch.setattr("etcdmeta.agent.etcd_usage.SCRAPE_WAIT_SECONDS", TIMEOUT)

@@ -93,7 +93,7 @@ def test_nodes_that_are_down(cli: Cli) -> None:
         connection = ("--endpoints", f"agent://{agent.address}", "--cluster", NAME)
         for number in (1, 2):
             store.join_node(f"h{number}:8088", bytes([number]) * 32)
-        assert "all nodes that report their liveness are down: n1, n2" in _check(cli, connection, "CRITICAL")
+        assert "all nodes are down: n1, n2" in _check(cli, connection, "CRITICAL")
         assert cli("health", *connection).code == 11
 
         _report_live(store, agent, 1)

@@ -216,7 +216,7 @@ def test_etcd_without_majority(secure, cli: Cli, tmp_path: Path, monkeypatch: py
     wait_until(lambda: all(store.freshness().problem for store in stores), "all have noticed")
     wait_until(lambda: admin.health(site.store).details.has_no_majority, "the other member has noticed")
     status = site.check_row("etcd has no majority", node=1, timeout="10s")
-    assert (status.code, status.out.split()[0]) == (12, "UNKNOWN")
+    assert (status.code, status.out.split()[0]) == (11, "UNAVAILABLE")
     assert " ".join((status.out + status.err).split()).count("no majority") == 1
     health = site.screens["health"].out
     assert "1 of 2 endpoints answer" in health
@@ -393,7 +393,7 @@ def test_disk_above_the_high_watermark(any_site: OperatedSite, monkeypatch: pyte
     disk.used = 925
     any_site.store.wait_for(lambda snapshot: level_of(snapshot.disk_usage(1)) is DiskLevel.ABOVE_HIGH, TIMEOUT)
 
-    assert any_site.check_row("A node's disk is above the high watermark", node=1).code == 0
+    assert any_site.check_row("A node's disk is above the high watermark", node=1).code == 10
     check = any_site.run("etcdmeta check")
     assert (check.code, "n1 (93 %)" in check.out, "`etcdmeta plan rebalance`" in check.out) == (1, True, True)
     assert any_site.run("etcdmeta health -o json").json["summary"]["nodes"]["aboveHighWatermark"] == ["1"]

@@ -32,14 +32,14 @@ def test_from_the_restore_to_the_release(site):
         screen = site.run(*command, code=10)
         assert "held after a restore" in screen.out
         assert "etcdmeta cluster release" in screen.out
-        assert "2 shards on n2" in screen.messages
-        assert "n3: not reported" in screen.messages
+        assert "2 shards on n2" in screen.out
+        assert "n3: not reported" in screen.out
     page = json.loads(read_state(site.store, {})["summary"].body)
     for document in (page, site.run("health", "-o", "json", code=10).json):
         summary = document["summary"]
         assert (summary["verdict"], summary["held"]) == ("degraded", True)
         assert summary["keptFiles"] == {"1": 0, "2": 2, "3": None}
-        assert sum("2 shards on n2" in warning for warning in document["warnings"]) == 1
+        assert sum("2 shards on n2" in trouble["text"] for trouble in summary["troubles"]) == 1
     assert "held" in page["summary"]["cause"]
     assert site.run("cluster", "info", "-o", "json").items[0]["held"]
     assert "held" in site.run("node", "drain", "1", "--yes", code=4).err
@@ -47,7 +47,7 @@ def test_from_the_restore_to_the_release(site):
 
     assert "not all copies were merged" in site.run("cluster", "release", code=2).messages
     site.run("cluster", "release", "--yes")
-    assert "2 shards on n2" in site.run("health").messages
+    assert "2 shards on n2" in site.run("health", code=10).out
     assert f"only copy of points of 2 shards: 1, {created}" in site.run("cluster", "release-files", code=2).messages
     site.run("cluster", "release-files", "3", "--yes", code=3)
     site.run("cluster", "release-files", "--shard", "1", "--shard", "2", "--yes", code=3)
@@ -55,7 +55,7 @@ def test_from_the_restore_to_the_release(site):
     site.run("cluster", "release-files", "n2", "--shard", str(created), "--yes")
     wait_kept(site, 2, 1)
     site.run("cluster", "release-files", "--yes")
-    assert "restore" not in site.run("health").messages
+    assert "restore" not in site.run("health").out
     assert "nothing changed" in site.run("cluster", "release-files").messages
 
 

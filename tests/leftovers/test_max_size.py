@@ -125,7 +125,7 @@ def test_an_endless_grace_period_keeps_the_files_until_an_operator_asks(site):
         delete_for_size(site.store)
         wait_listed(site, 1)
         assert node.settled() == {1, 2, 3, 4, 5}
-        (warning,) = (text for text in site.run("health", "-o", "json").json["warnings"] if "max size" in text)
+        (warning,) = site.run("health", "-o", "json", code=10).json["summary"]["reasons"]
         assert "frees no space on n1" in warning
         assert "`etcdmeta cluster delete-files`" in warning
         site.run("cluster", "delete-files", "--yes")
@@ -236,7 +236,7 @@ def test_a_restored_shard_without_files_is_damaged_until_its_group_is_deleted(ri
     rig.wait_for(lambda now: now.shard(1).owner(1).damage)  # No request has needed the shard.
     assert "deleted for the max size" in rig.run("shard explain 1").text
     assert "damaged: n1 (1)" in rig.run("shard status").text
-    assert rig.run("health").text.startswith("DEGRADED")
+    assert rig.run("health").text.startswith("UNAVAILABLE")
     with pytest.raises(ShardUnavailable):
         list(node.read("d"))
     assert times(node.read("d", TIMES[1])) == TIMES[1:]

@@ -114,7 +114,7 @@ def test_screens_say_which_files_stay_and_why(site, monkeypatch):
     assert site.run("cluster", "files", "-o", "csv").lines[1] == '1,n1:1,,,,"1,2,90,91,92,93"'
     warning = "leftover files of shard 1 stay on n1, because they cannot be handed over: node 2 is down"
     for command in (["health"], ["shard", "status"]):
-        assert any(warning in text for text in site.run(*command, "-o", "json").json["warnings"])
+        assert warning in site.run(*command, code=10).out
     assert "node 1 could not hand over its files of shard 1" in site.run("node", "remove", "1", "--dry-run").err
 
     generation = site.store.read_consistent().generation

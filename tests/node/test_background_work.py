@@ -165,7 +165,7 @@ def test_all_work_starts_again_and_is_reported_while_it_keeps_failing(rig, monke
     wait_until(lambda: all(calls[work] > LASTING_FAILURES for work in of_nodes), lambda: calls)
     assert len({name for _, name in of_nodes}) > 30
     health = rig.run("health")
-    assert (health.code, "background work keeps failing on n1, n2" in health.text) == (0, True)
+    assert (health.code, "background work keeps failing on n1, n2" in health.text) == (10, True)
 
 
 @pytest.mark.long

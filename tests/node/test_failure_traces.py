@@ -208,11 +208,12 @@ def test_the_log_counts_each_failed_call_of_one_long_request(etcd_cluster, etcd_
 
 
 def test_a_filtered_screen_does_not_begin_with_ok_while_its_requests_fail(rig, caplog):
-    def first_words(options):
+    def find_failing(options):
         answer = rig.run(f"shard status {options}")
-        assert answer.code == 0
         # The text can also have lines of the node's log, because both run in this process.
-        return re.search(r"((?:[A-Z]+ )+)cluster \d", answer.text)[1].strip()
+        failing = set(re.findall(r"· (writes|reads) keep failing", answer.text))
+        assert answer.code == (11 if failing else 0), answer.text
+        return failing
 
     (node,) = rig.start_nodes(1, check_write=check_write)
     node.store.create_database("broken")
@@ -223,18 +224,18 @@ def test_a_filtered_screen_does_not_begin_with_ok_while_its_requests_fail(rig, c
             node.write("broken", make_points(1))
 
     with repeating(rig, write):
-        wait_for_screen(rig, "shard status", 10, "writes keep failing")
+        wait_for_screen(rig, "shard status", 11, "writes keep failing")
         for options in ("--db broken", "--rp broken.autogen", "--node 1", f"--db broken --db {other.database}"):
-            assert first_words(options) == "WRITES FAIL"
+            assert find_failing(options) == {"writes"}
         for options in (f"--db {other.database}", f"--shard {other.id}"):
-            assert first_words(options) == "OK"
-        assert json.loads(rig.run("shard status --db broken -q -o json").text)["summary"]["verdict"] == "ok"
+            assert find_failing(options) == set()
+        assert json.loads(rig.run("shard status --db broken -q -o json").text)["summary"]["verdict"] == "unavailable"
 
         node.storage.fail("scan", KeyError())
         with repeating(rig, lambda: list(node.read(other.database))):
-            wait_for_screen(rig, "shard status", 10, "reads keep failing")
-            assert first_words(f"--shard {other.id}") == "READS FAIL"
-            assert first_words("--node 1") == "REQUESTS FAIL"
+            wait_for_screen(rig, "shard status", 11, "reads keep failing")
+            assert find_failing(f"--shard {other.id}") == {"reads"}
+            assert find_failing("--node 1") == {"writes", "reads"}
     wait_for_line(caplog, "this problem has ended: writes keep failing on n1 (database broken)")
 
 

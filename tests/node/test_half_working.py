@@ -153,7 +153,7 @@ def test_a_shard_without_another_copy_is_unavailable(rig, firewall):
     firewall.block_port(blocked)
     wait_until_unreachable(rig, blocked)
     assert rig.run("shard status").code == 11
-    assert rig.run("health --lenient").code == 10
+    assert rig.run("health --lenient").code == 11
     assert times(blocked.read(shard.database)) == times(make_points(5))
     with pytest.raises(ShardUnavailable, match=f"shard {shard.id}"):
         list(asker.read(shard.database))
@@ -200,7 +200,7 @@ def test_a_node_that_reaches_nobody_condemns_nobody_and_may_be_stopped(rig, fire
     firewall.blocks = lambda sender, _: sender is broken
     rig.wait_for(lambda now: len(now.tables.unreached_by) == 2)
     rig.do(f"node ok-to-stop {broken.node_id} --wait")
-    assert rig.run("shard status").code == rig.run("health").code == 0
+    assert "2 shards: 2 ok" in wait_for_screen(rig, "shard status", 10, f"n{broken.node_id} cannot reach")
     refusal = rig.run(f"node ok-to-stop {third.node_id} --min-copies 2")
     assert (refusal.code, f"n{broken.node_id} cannot reach" in refusal.text) == (4, True)
 
@@ -216,7 +216,7 @@ def test_an_even_partition_condemns_nobody(rig, firewall, half):
     firewall.blocks = lambda sender, receiver: (sender in side) != (receiver in side)
     rig.wait_for(lambda now: all(len(now.unreached_by(node_id)) >= 5 for node_id in (1, 5, half + 1, half + 5)))
     assert not condemned
-    assert "cannot reach over a third of the nodes, such as" in rig.do("health")
+    assert "cannot reach over a third of the nodes, such as" in rig.run("health").text
 
 
 @pytest.mark.long

@@ -251,7 +251,7 @@ def test_a_check_that_hangs_for_one_database_spares_the_others(rig, caplog):
 # --- Services
 
 
-def test_no_agent_runs_the_services(rig, tmp_path):
+def test_no_agent_runs_the_services(rig, tmp_path, needed_services):
     config = AgentConfig(endpoints=rig.endpoints, cluster=rig.name, listen="127.0.0.1:0", ttl=TIMEOUT)
     of_node = replace(config, data_dir=tmp_path / "db-1", host="db-1:8088", services=("none",))
     with Agent(of_node, times=AgentTimes(**SOON)):

@@ -142,7 +142,7 @@ def test_the_screens_name_a_busy_node_and_the_owner_that_holds_it_up(etcd_cluste
         (owner,), (router,) = shard.owners, shard.others
         assert site.store.read_consistent().node_load(router.node_id) == NodeLoad()
         lines = ["health", "check", "shard status", "node list --exit-code", f"node show {router.node_id}"]
-        codes, counted = [site.run(line).code for line in lines], count_from_now(router, "refused_")
+        counted = count_from_now(router, "refused_")
 
         with owner.storage.hold("merge") as is_held:
             first = site.background.submit(router.write, shard.database, make_points(1), timeout=TIMEOUT)
@@ -164,7 +164,7 @@ def test_the_screens_name_a_busy_node_and_the_owner_that_holds_it_up(etcd_cluste
         busy["databases"] = [shard.database]
         assert json.loads(site.run("health -q -o json").text)["summary"]["nodes"]["busy"] == [busy]
         wait_until(lambda: words in fetch(owner, "/api/v1/summary"))
-        for line, code in zip(lines, codes, strict=True):
+        for line, code in zip(lines, (10, 1, 10, 0, 0), strict=True):
             answer = site.run(line)
             assert (words in answer.text, answer.code) == (True, code), f"{line}: {answer.text}"
 

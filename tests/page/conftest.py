@@ -23,7 +23,6 @@ def serve(
     etcd_cluster: Cluster, etcd_store: MetaStore, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Callable[..., Agent]]:
     """Starts agents for the cluster of ``etcd_store``. The options are those of `AgentConfig`."""
-    monkeypatch.setattr("etcdmeta.agent.agent.NEEDED_SERVICES", ())  # Otherwise a slow test would meet a warning.
     with ExitStack() as stack:
 
         def start(times: AgentTimes = DEFAULT_TIMES, **options: Any) -> Agent:

@@ -41,7 +41,7 @@ def test_a_node_dies(page: Page, serve: Serve, nodes: Nodes, etcd_store: MetaSto
     page.check_layout("healthy")
 
     nodes[3].stop(SECONDS)
-    page.wait_for("#verdict", "DEGRADED 6 of 12 shards · node down: n3")
+    page.wait_for("#verdict", "DEGRADED node down: n3 · 6 shards degraded")
     page.wait_for("#n3", "down")
     page.wait_for("#advice", "start its agent")
     assert page.browser.title.startswith("DEGRADED")
@@ -119,7 +119,7 @@ def test_a_node_reports_problems(page, serve, etcd_store, tmp_path):
     ]
     agent._problems.add_source(problems.copy)
     page.open(agent)
-    page.wait_for("#verdict", "DEGRADED n1 cannot reach n2 at db-2:8088")
+    page.wait_for("#verdict", "n1 cannot reach n2 at db-2:8088")
     page.wait_for("#n1[data-state=failed]", "writes keep failing on n1 (database metrics): <b>no owner</b> answers")
     page.wait_for("#advice", "either end may be at fault")
     page.check_layout("problems")
@@ -154,7 +154,7 @@ def test_sizes_rates_and_damage(page, serve, etcd_store, tmp_path, monkeypatch):
         create_groups(etcd_store, database, 1)
     page.open(agent)
     page.wait_for("#n1[data-state=busy]", "12,400 points/s written")
-    page.wait_for("#advice", "busy: n1 refuses 87 % of writes, chiefly to database logs:")
+    page.wait_for("#verdict", "busy: n1 refuses 87 % of writes, chiefly to database logs:")
 
     report_sizes(etcd_store, 2, {2: 3 * 2**30})
     page.wait_for("#n2", "≥3.0\xa0GiB")
@@ -186,7 +186,7 @@ def test_etcd_loses_its_majority(page, serve, etcd_cluster_factory, monkeypatch)
     page.wait_for("#member-counts", "2 of 2 members answer")
     monkeypatch.setattr("etcdmeta.page.documents.MAX_CACHE_AGE_SECONDS", 0)
     etcd.kill(1)
-    page.wait_for("#verdict", "OUT OF DATE etcd has no majority")
+    page.wait_for("#verdict", "UNAVAILABLE etcd has no majority")
     page.wait_for("#shard-counts", "unknown")
     page.wait_for("#facts", "last known degraded")
     page.wait_for("#advice", f"Start etcd at {etcd.endpoints[1]}")
@@ -240,7 +240,7 @@ def test_database_down_and_catching_up(page: Page, serve: Serve, etcd_store: Met
     page.wait_for("#n2", "database down: the check returned False")
     page.wait_for("#advice", "start the database")
     is_up = True
-    page.wait_for("#verdict", "catching up: n2")
+    page.wait_for("#verdict", "catching up")
     page.wait_for("#legend", "catching up")
     page.wait_for("#advice", "no operator is needed")
 
@@ -309,7 +309,7 @@ def test_one_bad_shard_among_10_000_is_seen(
     # Processor time of the page's thread, which does not depend on how busy the machine is.
     page.browser.execute_cdp_cmd("Performance.enable", {"timeDomain": "threadTicks"})
     page.open(agent)
-    page.wait_for("#verdict", "DEGRADED 1 of 10,000 shards")
+    page.wait_for("#verdict", "DEGRADED 1 shard with a failed copy")
     page.wait_for("#map", "9,999 of 10,000 ok")
     metrics = page.browser.execute_cdp_cmd("Performance.getMetrics", {})["metrics"]
     seconds = next(metric["value"] for metric in metrics if metric["name"] == "TaskDuration")

@@ -45,7 +45,7 @@ class Site:
     def wait_for_clock_warnings(self, expected):
         def find_warnings():
             answer = self.rig.run("health -o json")
-            return [text for text in json.loads(answer.text)["warnings"] if "clock" in text]
+            return [text for text in json.loads(answer.text)["summary"]["reasons"] if "clock" in text]
 
         wait_until(lambda: find_warnings() == expected, find_warnings)
 

@@ -160,7 +160,7 @@ def test_an_unreadable_pause_stops_only_its_job_until_it_is_repaired(rig):
     put_record(b"\xff\xff")
     wait_until(lambda: job_of(node).failing)
     assert "means unknown ?" in rig.do("job list")
-    assert rig.run("health").code == 10
+    assert rig.run("health").code == 11
     assert rig.health_warnings()[0].startswith("the job means does not run")
     put_record(b"")
     wait_until(lambda: not job_of(node).failing)
@@ -377,7 +377,7 @@ def test_a_run_that_outlasts_an_orderly_stop_is_not_a_crash(rig):
 
 
 @pytest.mark.long
-def test_health_warns_without_another_exit_code(rig):
+def test_health_counts_a_job_that_fails_or_hangs(rig):
     times, is_hanging = patient_times(**QUICK_TIMES, job_patience=0), threading.Event()
 
     def work(run):
@@ -385,9 +385,9 @@ def test_health_warns_without_another_exit_code(rig):
             run.stopping.wait()
         raise ValueError("see `etcdmeta db drop x`")
 
-    def check_warning(words):
+    def check_warning(words, codes=(10, 1)):
         wait_until(lambda: any(words in text for text in rig.health_warnings()), rig.health_warnings)
-        assert (rig.run("health").code, rig.run("check --any-version").code) == (0, 0)
+        wait_until(lambda: (rig.run("health").code, rig.run("check").code) == codes, rig.health_warnings)
         assert any(words in trouble.words for trouble in read_job_troubles(node.store)), "the status page"
 
     node = rig.start(Job("means", OFTEN, work), times=times, config={"services": ("all",)})
@@ -395,7 +395,7 @@ def test_health_warns_without_another_exit_code(rig):
     is_hanging.set()
     check_warning("the job means may hang: its run on n1 began at")
     rig.do("job pause means")
-    check_warning("the job means has been paused since")
+    check_warning("the job means has been paused since", (0, 0))
     assert "etcdmeta job resume means" in rig.do("health")
 
 

@@ -11,11 +11,11 @@ import pytest
 
 from etcdmeta.embedded import Cluster
 from etcdmeta.errors import Fenced
-from etcdmeta.model.expiry import count_overdue_groups
+from etcdmeta.model.expiry import count_overdue_groups, max_groups_per_pass
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Delete
 from etcdmeta.services.election import LeaderLock
-from etcdmeta.services.retention import RetentionService, max_groups_per_pass
+from etcdmeta.services.retention import RetentionService
 from etcdmeta.store import MetaStore
 from tests.services.support import NOW, TIMEOUT, PassContexts, WrongClock, create_groups, deleted_groups, local_and_etcd
 from tests.sizes import soak

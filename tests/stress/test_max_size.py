@@ -251,7 +251,7 @@ def test_no_group_is_deleted_while_an_engine_reports_a_thousand_times_its_sizes(
         assert (
             "db.autogen has 12 MiB, above its max size of 10 KiB: retention deletes nothing above twice the max "
             "size, because the reported sizes may be wrong"
-        ) in cluster.do("health")
+        ) in cluster.run("health").text
 
         node.storage.factor = 1
         let_retention_see(10 * KIB)

@@ -30,10 +30,10 @@ def run(etcd_cli):
 
 
 def follow_health(run, finding):
-    """Checks the finding, and runs all commands that `health` suggests. Returns them."""
+    """Checks the finding, and runs the remedies that `health` suggests. Returns them."""
     health = run("health")
     assert (health.code, finding in health.out) == (10, True), health.out
-    commands = re.findall(r"etcdmeta ([^#\n]+?) +#", health.out)
+    commands = re.findall(r"etcdmeta (?!shard status)([^#\n]+?) +#", health.out)
     for command in commands:
         result = run(command)
         assert result.code == 0, result.out + result.err

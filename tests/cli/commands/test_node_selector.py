@@ -10,6 +10,7 @@ from etcdmeta.commands.node import DrainNode
 from etcdmeta.model.entities import DiskUsage, Liveness
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
+from etcdmeta.version import __version__
 from tests.cli.conftest import idle_steps
 from tests.cli.etcd_choice import mostly_in_process
 from tests.services.support import delete_liveness, report_live
@@ -140,7 +141,9 @@ def test_shard_status_counts_misplaced_copies_and_stays_ok(etcd_cli, run, store)
 
 def fill_disk(world, store):
     report_live(world, store, 3)
-    liveness = Liveness(node_id=3, instance=3, since=1, disk=DiskUsage(used_bytes=80 << 30, free_bytes=20 << 30))
+    liveness = Liveness(
+        node_id=3, instance=3, since=1, disk=DiskUsage(used_bytes=80 << 30, free_bytes=20 << 30), version=__version__
+    )
     world.put_record(keys.liveness(3), encode_record(liveness))
 
 
@@ -164,7 +167,7 @@ def test_shard_explain_says_why_a_copy_stays_and_no_screen_advises_a_rebalance(r
     change(world, store)
     explained = run("shard explain 1")
     assert (places in explained, "plan rebalance" in explained) == (True, False), explained
-    advice = run("shard status").partition("Next")[2]
+    advice = run("shard status", code=10 if store.latest().is_live(3) is False else 0).partition("Next")[2]
     assert ("etcdmeta shard explain 1" in advice, "plan rebalance" in advice) == (True, False), advice
     assert "nothing to move" in run("plan rebalance")
 

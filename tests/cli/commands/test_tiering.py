@@ -198,5 +198,5 @@ def test_only_a_move_that_is_stuck_fails_the_check(run, store):
     assert run("check --any-version").startswith("ETCDMETA OK")
 
     store.label_node(2, SSD)
-    assert run("health --any-version").count(f"{overdue}no joined node matches") == 1
+    assert run("health --any-version", code=10).count(f"{overdue}no joined node matches") == 1
     assert f"{overdue}no joined node matches" in run("check --any-version", code=1)
