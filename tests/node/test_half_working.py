@@ -253,7 +253,7 @@ def refusing_writes(node, number, monkeypatch):
 
 @pytest.mark.parametrize("number", [errno.EROFS, pytest.param(errno.EPERM, marks=pytest.mark.long)])
 def test_an_unwritable_disk_is_a_storage_problem(rig, monkeypatch, number):
-    rig.start_nodes(3)
+    rig.start_nodes(3, config={"services": ("retention", "ledger")})
     shard, other_shard = rig.create_shard(replicas=2, points=5), rig.create_shard(replicas=3)
     (broken, partner), (spare,) = shard.owners, shard.others
     with refusing_writes(broken, number, monkeypatch):
