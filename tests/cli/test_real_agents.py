@@ -97,7 +97,7 @@ def test_nodes_that_are_down(cli: Cli) -> None:
         assert cli("health", *connection).code == 11
 
         _report_live(store, agent, 1)
-        assert "- down: n2" in _check(cli, connection, "WARNING")
+        assert "- node down: n2" in _check(cli, connection, "WARNING")
         result = cli("health", *connection)
         assert result.code == 10
         assert "1 of 2 nodes live" in result.lines[0]

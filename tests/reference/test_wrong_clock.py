@@ -81,7 +81,7 @@ def test_a_jump_decides_neither_versions_nor_retention(site, error, words):
         warning = f"the clock of {name} is {words}, so {name} uses the time of the other nodes: synchronise it"
         site.wait_for_clock_warnings([warning])
         site.rig.store.internal.read_with_liveness()
-        assert warning in json.loads(read_state(site.rig.store, {})["summary"].body)["warnings"]
+        assert warning in json.loads(read_state(site.rig.store, {})["summary"].body)["summary"]["cause"]
         samples = [sample for sample in promtool.scrape(site.rig.store, 1) if "clock" in sample.name]
         assert [(sample.labels["node"], round(sample.value)) for sample in samples] == [(str(wrong.id), error / 1e9)]
         assert [site.rig.run(command).code for command in ("health", "check --any-version")] == [0, 0]

@@ -21,9 +21,17 @@ _SECONDS_PER_TURN = 0.025
 
 
 def ask_health(store):
-    """Returns the troubles that lower the verdict. A node counts as flapping for a long time after its last restart."""
+    """Returns the troubles that lower the verdict, except those that rightly outlast their cause.
+
+    A node counts as flapping for a long time after its last restart. Damaged leftover files wait for an operator.
+    """
     _, troubles = collect_health(store, are_agents=False, timeout=5, quota=_ETCD_QUOTA_BYTES, any_version=True)
-    return [trouble for trouble in troubles if trouble.counts and trouble.kind is not TroubleKind.FLAPPING]
+    return [trouble for trouble in troubles if trouble.counts and not _outlasts_its_cause(trouble)]
+
+
+def _outlasts_its_cause(trouble):
+    is_damaged_leftover = trouble.kind is TroubleKind.FILES_KEPT and "is damaged" in trouble.words
+    return trouble.kind is TroubleKind.FLAPPING or is_damaged_leftover
 
 
 class LastingFaults:

@@ -9,7 +9,7 @@ from etcdmeta import MetaStore
 from etcdmeta.commands.node import DrainNode
 from etcdmeta.model.entities import DiskUsage, Liveness
 from etcdmeta.records import keys
-from etcdmeta.records.codec import encode_record
+from etcdmeta.records.codec import SCHEMA_VERSION, encode_record
 from etcdmeta.version import __version__
 from tests.cli.conftest import idle_steps
 from tests.cli.etcd_choice import mostly_in_process
@@ -142,7 +142,12 @@ def test_shard_status_counts_misplaced_copies_and_stays_ok(etcd_cli, run, store)
 def fill_disk(world, store):
     report_live(world, store, 3)
     liveness = Liveness(
-        node_id=3, instance=3, since=1, disk=DiskUsage(used_bytes=80 << 30, free_bytes=20 << 30), version=__version__
+        node_id=3,
+        instance=3,
+        since=1,
+        disk=DiskUsage(used_bytes=80 << 30, free_bytes=20 << 30),
+        version=__version__,
+        schema_version=SCHEMA_VERSION,
     )
     world.put_record(keys.liveness(3), encode_record(liveness))
 
