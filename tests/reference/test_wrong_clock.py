@@ -84,7 +84,7 @@ def test_a_jump_decides_neither_versions_nor_retention(site, error, words):
         assert warning in json.loads(read_state(site.rig.store, {})["summary"].body)["summary"]["cause"]
         samples = [sample for sample in promtool.scrape(site.rig.store, 1) if "clock" in sample.name]
         assert [(sample.labels["node"], round(sample.value)) for sample in samples] == [(str(wrong.id), error / 1e9)]
-        assert [site.rig.run(command).code for command in ("health", "check --any-version")] == [0, 0]
+        assert [site.rig.run(command).code for command in ("health", "check --any-version")] == [10, 1]
     finally:
         set_clock_error(wrong.folder, 0)
     site.check_later_write_wins(database, "after", wrong, right)

@@ -8,6 +8,7 @@ import pytest
 from etcdmeta import MetaStore
 from etcdmeta.commands.node import DrainNode
 from etcdmeta.model.entities import DiskUsage, Liveness
+from etcdmeta.model.shard_growth import LargestShard
 from etcdmeta.records import keys
 from etcdmeta.records.codec import SCHEMA_VERSION, encode_record
 from etcdmeta.version import __version__
@@ -235,7 +236,9 @@ def test_too_few_nodes_are_a_warning_that_fails_no_check(run, store):
     run("check --any-version")
 
 
-def test_only_matching_nodes_are_said_to_get_no_writes(run, store, world):
+def test_only_matching_nodes_are_said_to_get_no_writes(run, store, world, monkeypatch):
+    large = LargestShard(shard_id=1, size=1 << 30, shard_count=1)
+    monkeypatch.setattr("etcdmeta.report.idle_nodes.find_largest_shard", lambda *_: large)
     select(store, replicas=1)
     store.create_shard_group("d", "autogen", time.time_ns())
     for node_id in (1, 2, 3, 4):
