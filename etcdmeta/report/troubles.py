@@ -170,11 +170,11 @@ def _find_cluster_troubles(snapshot: Snapshot) -> Iterator[Trouble]:
 
 def find_policy_troubles(snapshot: Snapshot, now: int) -> Iterator[Trouble]:
     """The rules of retention policies that are not kept."""
-    left = len(classify_expired(snapshot, now).unusual)
-    may_delete = not snapshot.is_held and not (snapshot.cluster and snapshot.cluster.read_only)
-    if may_delete and left and left > (most := max_groups_per_pass(snapshot)):
-        yield Trouble.of(Kind.RETENTION, cap_reached_message(left, most))
-    elif may_delete and (overdue := sum(1 for _ in expired_groups(snapshot, now - OVERDUE_AFTER))):
+    is_stopped = snapshot.is_held or (snapshot.cluster is not None and snapshot.cluster.read_only)
+    routine, unusual = ([], []) if is_stopped else classify_expired(snapshot, now)
+    if unusual and len(unusual) > (most := max_groups_per_pass(snapshot)):
+        yield Trouble.of(Kind.RETENTION, cap_reached_message(len(unusual), most))
+    elif (routine or unusual) and (overdue := sum(1 for _ in expired_groups(snapshot, now - OVERDUE_AFTER))):
         words = f"retention has not deleted {pluralize(overdue, 'shard group')} that expired over 2 h ago"
         yield Trouble.of(Kind.RETENTION, words, steps=[Advice("etcdmeta agent status", "it must run every 30 min")])
     yield from (Trouble.of(Kind.RETENTION, words) for words in warn_of_max_sizes(snapshot, now))
