@@ -3,7 +3,7 @@
 A node runs if its agent has done something since the question, which shows in one of two ways:
 
 - At once: the agent answers at its address, and says that it holds the node's liveness key.
-- After a lease: etcd still has that key, so the agent has renewed the lease. A new value of the key shows it sooner.
+- After two leases: etcd still has that key, so the agent has renewed it. A new value of the key shows that sooner.
 
 Whatever else happens at the address proves nothing. It may be on the loopback of another machine or behind a firewall,
 and a refusal does not say whose it is. So the address only saves time, and never decides the answer.
@@ -105,7 +105,8 @@ class SignsOfLife:
                 question.raft_term = found.raft_term
                 question.lease_end, question.key_end = after + question.record.lease_seconds, math.inf
             elif before >= question.lease_end:  # counted from an answer, because a frozen etcd deletes nothing
-                question.key_end = min(question.key_end, after + EXPIRY_SECONDS)
+                # An election just before the question has extended the lease by etcd's election timeout.
+                question.key_end = min(question.key_end, after + max(EXPIRY_SECONDS, question.record.lease_seconds))
             # A newer value may report a problem, so it counts only when the caller's snapshot has it.
             is_unchanged = revisions.get(absolute(keys.liveness(node_id))) == question.record.mod_revision
             if is_unchanged and before >= question.key_end:

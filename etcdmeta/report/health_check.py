@@ -51,6 +51,7 @@ def collect_health(
         view = evaluate_current_shards(store, store.latest(), ShardFilter(), max_age=MAX_CACHE_AGE_SECONDS)
         found = _add_counts(found, view)
         of_cluster = [trouble for trouble in view.findings if trouble.kind is not Kind.SHARDS_IN_MAINTENANCE]
+        deadline = max(deadline, time.monotonic() + min(timeout, 1.0))  # A silent member has used up the timeout.
         of_cluster += [] if problem else _ask_etcd(store, found, quota, deadline)
     elif problem:
         of_cluster = [find_cache_trouble(problem, cache.problem)]

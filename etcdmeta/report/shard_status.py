@@ -175,12 +175,14 @@ def evaluate_shards(
     """Evaluate the health of the shards that the filter selects.
 
     If the snapshot is older than ``max_age`` seconds, or from a restored etcd, the health of every shard is unknown.
-    A ``problem`` counts at once, unless ``max_age`` accepts older data than the default. ``cause`` is its trouble.
+    A ``problem`` counts at once, and ``cause`` is its trouble. A ``max_age`` above the default accepts data that is
+    only not current.
 
     Raises what `ShardSelector` raises.
     """
     stale = snapshot.has_unaccepted_restore or (max_age is not None and info.age > max_age)
-    is_cut_off = bool(problem) and not past and (max_age or 0) <= MAX_CACHE_AGE_SECONDS
+    is_outage = cause is not None and cause.kind is not TroubleKind.NOT_CURRENT
+    is_cut_off = is_outage or (bool(problem) and not past and (max_age or 0) <= MAX_CACHE_AGE_SECONDS)
     builder = ShardStatusBuilder.of(snapshot, now, stale=stale)
     selector = ShardSelector(snapshot, shard_filter)
     statuses = selector.evaluate(builder)

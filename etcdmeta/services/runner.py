@@ -30,6 +30,7 @@ from etcdmeta.services.failures import is_etcd_well, points_to_etcd, refuses_all
 from etcdmeta.services.vacancies import Vacancy, find_wave
 from etcdmeta.store import MetaStore
 from etcdmeta.store.operations import Clock
+from etcdmeta.supervision import LASTING_FAILURES
 
 log = logging.getLogger(__name__)
 
@@ -98,6 +99,8 @@ class _Worker:
     """Passes in a row that began with an answer of etcd, and ended without one."""
     has_pass_failed: bool = False
     """Whether the last error came from a pass, and not from the steps before one."""
+    has_given_way: bool = False
+    """Only a node can report lasting failures. So a process without one resigns once, and lets the others go first."""
     thread: threading.Thread | None = None
     """Runs while this process competes for the service or leads it. Only this thread changes the status meanwhile."""
     vacancy: Vacancy | None = None
@@ -125,7 +128,7 @@ class _Worker:
             self.lock.release()
 
     def forget_failures(self) -> None:
-        self.failed_tries = self.timed_out_passes = 0
+        self.failed_tries, self.timed_out_passes, self.has_given_way = 0, 0, False
         self.status.failures_in_a_row, self.status.waits_for_etcd, self.status.last_error = 0, False, None
 
 
@@ -236,7 +239,7 @@ class ServiceRunner:
             vacancy = worker.vacancy = worker.vacancy or Vacancy(found_at=now)
             vacancy.slowest_read = max(vacancy.slowest_read, now - asked_at)
             turn_at = vacancy.turn_at(wave)
-            if worker.service.should_stand_back():
+            if worker.service.should_stand_back() or worker.has_given_way:
                 turn_at += _STAND_BACK_TTLS * self._ttl
             if now >= turn_at:
                 self._compete(worker)
@@ -395,6 +398,9 @@ class ServiceRunner:
         if has_begun and not (is_explained or service.is_job):  # The node then reports it. A job has its own record.
             self._supervisor.note_failure(worker.work_name, error, retry_in=MAX_RETRY_DELAY_SECONDS)
         status.failures += 1
+        if not self._node_id and status.failures_in_a_row >= LASTING_FAILURES and not worker.has_given_way:
+            worker.has_given_way = True
+            worker.resign()
         maximum = min(MAX_RETRY_DELAY_SECONDS, service.interval or MAX_RETRY_DELAY_SECONDS)
         return backoff_delay(worker.failed_tries, random.random(), first=2.0, maximum=maximum)
 

@@ -354,13 +354,18 @@ def break_retention(scene: Scene) -> None:
 
 
 def refuse_retention(scene: Scene) -> None:
-    """Unlike an unexpected error, this does not end the thread of the service."""
+    """Unlike an unexpected error, this does not end the service's thread. Its first leader has no node to report it."""
+
+    passes = []
 
     def refuse(*_):
+        passes.append(1)
         raise Refused("no")
 
     scene.monkeypatch.setattr(RetentionService, "run", refuse)
     scene.monkeypatch.setattr("etcdmeta.services.runner.backoff_delay", lambda *_, **__: 0.01)
+    scene.start_agent(services=("retention",), ttl=TIMEOUT)
+    wait_until(lambda: len(passes) >= 3, "the first leader keeps failing", TIMEOUT)
     scene.start_node()
     scene.wait_for_problem("work-fails")
 

@@ -7,6 +7,7 @@ from etcdmeta.model.durations import DAY
 from etcdmeta.model.entities import DiskUsage, Liveness, ShardOwner
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.records import keys
+from etcdmeta.records.codec import SCHEMA_VERSION
 from etcdmeta.version import __version__
 from tests.commands.conftest import MONDAY, SimulatedCluster
 
@@ -41,7 +42,10 @@ class Cluster(SimulatedCluster):
         database_bytes = used if database == "all" else database
         revision = self.snapshot.revision
         disk = DiskUsage(used_bytes=used, free_bytes=total - used, database_bytes=database_bytes, revision=revision)
-        self.put(keys.liveness(node), Liveness(node_id=node, instance=1, since=1, disk=disk, version=__version__))
+        self.put(
+            keys.liveness(node),
+            Liveness(node_id=node, instance=1, since=1, disk=disk, version=__version__, schema_version=SCHEMA_VERSION),
+        )
 
     def list_leftovers(self, node, shards):
         batches = (LeftoverBatch(shards=tuple(shards)),)

@@ -220,6 +220,9 @@ def test_known_outage_is_named_before_the_cache_has_an_error(meta_store, monkeyp
     monkeypatch.setattr(type(meta_store), "freshness", lambda _: waiting)
     view = evaluate_current_shards(meta_store, snapshot, ShardFilter(), outage=Trouble.of(TroubleKind.NO_MAJORITY))
     assert (view.summary.verdict, view.problem) == ("unavailable", "etcd has no majority")
+    for outage, verdict in ((Trouble.of(TroubleKind.NO_MAJORITY), "unavailable"), (None, "ok")):
+        patient = evaluate_current_shards(meta_store, snapshot, ShardFilter(), max_age=3600, outage=outage)
+        assert patient.summary.verdict == verdict
 
 
 def ways_out_for_node_2(cluster: ClusterBuilder) -> list[str]:

@@ -64,7 +64,7 @@ class Site(Scene):
         return sum(len(owners.intersection(node_ids)) for owners in self.list_owners("fast"))
 
     def count_misplaced(self):
-        summary = self.type("shard status -o json").json["summary"]
+        summary = self.type("shard status --rp fast.autogen -o json").json["summary"]
         assert summary["verdict"] == "ok"
         return summary["misplaced"]
 

@@ -20,7 +20,7 @@ from etcdmeta.cli.display.table import COLUMN_GAP as _GAP
 from etcdmeta.cli.display.table import HEALTH_COLOURS, RenderOptions
 from etcdmeta.cli.display.text import display_width, escape_unprintable, to_ascii, wrap_text
 from etcdmeta.cli.runtime.app import subcommand
-from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.health import Health, NodeAvailability, ShardStatus, shown_status
@@ -30,6 +30,7 @@ from etcdmeta.report.shard_explain import ShardHistory, read_shard_history
 from etcdmeta.report.shard_json import summary_json
 from etcdmeta.report.shard_map import ShardEventItem, ShardMapItem, make_map
 from etcdmeta.report.shard_overview import OWNER_SYMBOLS
+from etcdmeta.report.shard_status import AlarmCheck
 from etcdmeta.report.text import format_time_to_second
 
 if TYPE_CHECKING:
@@ -60,6 +61,8 @@ def shard_map(session: CliSession, shards: ShardOptions) -> None:
     The nodes are grouped by zone; the oldest shards are on the left.
     """
     view = make_status_view(session, shards)
+    if not session.output.is_table:  # Only these formats have the verdict.
+        view = AlarmCheck().complete(view, session.store(), session.remaining_seconds(CONNECT_SECONDS))
     nodes = make_map(view)
     if session.output.is_table and not view.statuses:
         session.note("no shard matches the filter" if view.filtered else "there are no shards yet")
