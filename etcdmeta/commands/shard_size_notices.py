@@ -107,8 +107,8 @@ def _warn_of_policy(policy: PolicyView, now: int) -> str:
     obstacle = next(_find_obstacles(policy, policy.record, find_growth(policy, now), now), "")
     if obstacle or not (problem := _describe_oversized(policy)):
         return obstacle
-    option = f"--shard-size {format_exact_size(policy.shard_size)}"
-    accept = f"etcdmeta rp alter {quote_arguments(format_policy(policy.database.name, policy.name), options=option)}"
+    policy_name, shard_size = format_policy(policy.database.name, policy.name), format_exact_size(policy.shard_size)
+    accept = f"etcdmeta rp alter {quote_arguments(policy_name, options=f'--shard-size {shard_size}')}"
     return (
         f"{problem}; no shard can be divided, so set the size again to accept that: `{accept}`; "
         "a short --shard-duration during a backfill avoids it"

@@ -35,7 +35,7 @@ from etcdmeta.report.jobs import find_job_troubles, read_jobs
 from etcdmeta.report.listing import Listing, SnapshotInfo, make_envelope
 from etcdmeta.report.nodes import make_node_listing
 from etcdmeta.report.plan_view import describe_plan, make_plan_listing
-from etcdmeta.report.printed_commands import add_connection_flags
+from etcdmeta.report.printed_commands import add_connection_flags, add_flags_to_summary
 from etcdmeta.report.shard_explain import explain_from_store, make_explanation_listing
 from etcdmeta.report.shard_json import make_status_listing, size_json
 from etcdmeta.report.shard_overview import (
@@ -241,7 +241,7 @@ def _summarise(view: StatusView, cluster: str, flags: Mapping[str, str]) -> List
     advice = [*view.advise(), *(() if view.problem else _name_damaged_nodes(problems))]
     counts = f"{pluralize(view.summary.shards, 'shard')} on {pluralize(view.summary.nodes, 'node')}"
     summary = {
-        **listing.summary,
+        **add_flags_to_summary(listing.summary, flags),
         "cluster": cluster,
         "cause": add_connection_flags(" · ".join(reasons[:_MAX_CAUSES]), flags) or counts,
         "problems": [describe_problem(problem) for problem in problems],

@@ -32,6 +32,7 @@ from etcdmeta.page.documents import (
     read_sizes,
     read_state,
 )
+from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS
 from etcdmeta.report.parse import parse_id
 from etcdmeta.report.verdicts import Trouble
 from etcdmeta.threads import run_in_thread
@@ -44,6 +45,7 @@ PING_SECONDS = 2.0
 """Interval of the event ``ping``, and of the check that the viewer is still allowed to see the events."""
 REFRESH_SECONDS = 10.0
 """The state is evaluated this often even without a change, because a copy stalls and data ages without one."""
+_OUTAGE_WAIT_SECONDS = 1.0
 MEMBERS_SECONDS = 5.0
 SEND_TIMEOUT_SECONDS = 30.0
 _SIZE_EVENTS = ("nodes", "databases", "largest")
@@ -134,6 +136,7 @@ class _Api:
         self._agent = agent
         self._authenticator = authenticator
         self._etcd_troubles: list[Trouble] = []
+        self._etcd_read_at = 0.0
         self._state = _SharedReading(
             lambda: read_state(agent.store, self._flags(), self._etcd_troubles),
             lambda: (self._state_version(), self._etcd_troubles),
@@ -164,6 +167,7 @@ class _Api:
         are_agents = self._agent.client_endpoints.startswith(("agent://", "agents://"))
         documents, of_members = read_members(self._agent.store, are_agents=are_agents)
         self._etcd_troubles = [*of_members, *read_job_troubles(self._agent.store)]
+        self._etcd_read_at = time.monotonic()
         return documents
 
     def _flags(self) -> dict[str, str]:
@@ -181,12 +185,19 @@ class _Api:
         name = request.match_info["name"]
         readings = {"map": self._map, **self.slow_readings}
         readings |= dict.fromkeys(_SIZE_EVENTS, self._sizes)
-        if name == "summary" and self._agent.store.freshness().problem is None:
-            await asyncio.shield(self._members.current())  # Otherwise it could say ok while etcd is full.
+        if name == "summary":
+            await self._refresh_etcd_troubles()
         result = await asyncio.shield(readings.get(name, self._state).current())
         if isinstance(result, EtcdMetaError):
             return error_response(result)
         return _response(result[name].body)
+
+    async def _refresh_etcd_troubles(self) -> None:
+        """Otherwise the summary could say ok while etcd is full. For an etcd that is away, it waits only briefly."""
+        timeout = None if self._agent.store.freshness().problem is None else _OUTAGE_WAIT_SECONDS
+        done, _ = await asyncio.wait([self._members.current()], timeout=timeout)
+        if not done and time.monotonic() - self._etcd_read_at > MAX_CACHE_AGE_SECONDS:
+            self._etcd_troubles = []
 
     async def send_explanation(self, request: web.Request) -> web.Response:
         shard_id = parse_id(request.match_info["id"], "shard")

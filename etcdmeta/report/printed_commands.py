@@ -91,3 +91,13 @@ def _select_flags(words: list[str], flags: Mapping[str, Any]) -> list[str]:
     missing = [name for name in names if flags.get(name) and "\n" not in flags[name] and f"--{name}" not in words]
     added = [word for name in missing for word in (f"--{name}", without_password(name, flags[name]))]
     return [*added, "--no-sync"] if names and flags.get("no_sync") and "--no-sync" not in words else added
+
+
+def add_flags_to_summary(summary: Mapping[str, Any], flags: Mapping[str, Any]) -> dict[str, Any]:
+    """The summary of a listing, with the connection flags in the commands that its troubles name."""
+    completed = dict(summary)
+    if "troubles" in summary:
+        completed["troubles"] = [t | {"text": add_connection_flags(t["text"], flags)} for t in summary["troubles"]]
+    if "reasons" in summary:
+        completed["reasons"] = [add_connection_flags(reason, flags) for reason in summary["reasons"]]
+    return completed

@@ -154,8 +154,8 @@ def _find_cluster_troubles(snapshot: Snapshot) -> Iterator[Trouble]:
     elif (split := find_etcd_split(snapshot)) is not None:
         yield Trouble.of(Kind.OTHER_ETCD, split.warning)
     if move is None and snapshot.cluster is not None and snapshot.cluster.read_only:
-        allow = Advice("etcdmeta cluster read-only off", "allows changes again")
-        yield Trouble.of(Kind.READ_ONLY, "nothing can be changed, and copies cannot finish", steps=[allow])
+        allow = "`etcdmeta cluster read-only off` allows changes again"
+        yield Trouble.of(Kind.READ_ONLY, f"nothing can be changed, and copies cannot finish; {allow}")
     if old := find_too_old_agents(snapshot):
         upgrade = Advice("etcdmeta help changes", "says how to upgrade")
         yield Trouble.of(Kind.OLD_RELEASE, name_agents(old), steps=[upgrade])

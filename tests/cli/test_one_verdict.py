@@ -140,7 +140,7 @@ FURTHER_ROWS = [
     Row("copies-differ", WARNING, do.withhold_rows, "the copies of 1 shard differ"),
     Row("plan", WARNING, do.block_plan, "plan 1 is blocked"),
 
-    Row("read-only", WARNING, do.set_read_only, "the cluster is read-only"),
+    Row("read-only", WARNING, do.set_read_only, "the cluster is read-only", has_way_out=True),
     Row("retention", WARNING, do.shorten_duration, "not deleted 12 expired shard groups", has_way_out=True),
     Row("retention", WARNING, do.keep_expired_group, "1 shard group that expired over 2 h ago"),
     Row("moves-stuck", WARNING, do.move_to_missing_nodes, "no joined node", ["node-selector"], has_way_out=True),
@@ -260,7 +260,6 @@ class Screens:
             assert all(self._quote(row) in "\n".join(texts) for row in rows), report
 
     def _check_page(self) -> None:
-        self._read_page("members")  # as page.js does; the summary does not wait for an etcd that is away
         document = self._read_page("summary")
         assert ("error" in document) == self._is_refused(PAGE), document
         if not self._is_refused(PAGE):
@@ -286,7 +285,8 @@ class Screens:
         expected = sorted((row.kind, row.severity) for row in self._shown_on(screen))
         assert sorted((each["kind"], each["severity"]) for each in troubles) == expected, (screen, troubles)
         for trouble in troubles:
-            kind, text = trouble["kind"], trouble["text"]
+            assert screen != PAGE or not re.search("`etcdmeta (?!--|help)", trouble["text"]), "names no cluster"
+            kind, text = trouble["kind"], re.sub(r"`etcdmeta( --\S+ \S+)+", "`etcdmeta", trouble["text"])
             assert kind != self._row.kind or self._row.words in text, screen
             if not any(row.varies for row in self._rows):
                 assert text == self._texts.setdefault(kind, text), screen

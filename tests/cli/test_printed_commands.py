@@ -141,6 +141,12 @@ def test_printed_commands_act_on_the_same_cluster(
             assert shlex.join(given) in command or "--help" in command or command.startswith("etcdmeta help "), line
             pasted = paste(cli, command)
             assert pasted.code in (0, 8, 10, 124, 130), (line, command, pasted.err)
+    assert cli("cluster", "read-only", "on", "--yes", *given).code == 0
+    for screen in ("health", "shard status"):
+        summary = cli(*screen.split(), *given, "-o", "json").json["summary"]
+        (text,) = (trouble["text"] for trouble in summary["troubles"] if trouble["kind"] == "read-only")
+        assert f"`etcdmeta {shlex.join(given)} cluster read-only off`" in text
+        assert screen != "health" or text in summary["reasons"]
 
 
 # --- All commands in the source, because no story reaches every error
@@ -157,6 +163,7 @@ SAMPLES = {
     "goal": "ok",
     r"scenario\.page": "languages",
     "changes": "zone=a",
+    "^{shard_size}$": "1GiB",
     "polic|names": "1.autogen",
     "host|address|agent": "127.0.0.1:1",
 }

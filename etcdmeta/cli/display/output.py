@@ -22,7 +22,7 @@ from etcdmeta.errors import InvalidInput
 from etcdmeta.quoting import defuse_formula, escape_controls, escape_json
 from etcdmeta.report.items import Item
 from etcdmeta.report.listing import Column, JsonObject, Listing, SnapshotInfo, make_envelope
-from etcdmeta.report.printed_commands import add_connection_flags
+from etcdmeta.report.printed_commands import add_connection_flags, add_flags_to_summary
 
 _TSV_ESCAPES = str.maketrans({"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r"})
 
@@ -82,7 +82,8 @@ class Output:
         else:
             distinct = dict.fromkeys([*self.warnings, *listing.warnings])
             warnings = list(map(self.complete, distinct))
-            envelope = make_envelope(listing.model.KIND, (), info, listing.summary, warnings)
+            summary = listing.summary and add_flags_to_summary(listing.summary, self.flags)
+            envelope = make_envelope(listing.model.KIND, (), info, summary, warnings)
             (self._print_yaml if self.format == "yaml" else self._print_json)(envelope, listing)
 
     def print_table(self, columns: Sequence[Column[T]], items: Sequence[T]) -> None:

@@ -347,7 +347,7 @@ def _describe_hidden_shards(counts: Counter[Health], options: RenderOptions) -> 
         text = f"{pluralize(counts.total(), 'more shard is', 'more shards are')} ok"
     else:
         text = f"{counts.total():,} more: {', '.join(f'{counts[h]:,} {h}' for h in Health if counts[h])}"
-    hint = " (to list them, use -o wide or a filter such as --health ok)"
+    hint = f" (to list them, use -o wide or a filter such as --health {max(counts, key=lambda h: h.severity)})"
     if options.width is None or len(text + hint) <= options.width:
         return text + hint
     return f"{text} (list them with -o wide)"
