@@ -105,7 +105,7 @@ def test_a_current_survivor_needs_no_recovery_and_grows_to_three_members(site):
     site.let_survivor_lead()
     write(site.writer, NEW)
     site.lose_majority()
-    wait_until(lambda: "etcd has no leader" in site.read_health())
+    wait_until(lambda: "etcd has no majority" in site.read_health())
     assert "etcdmeta help recovery # if most members are lost for good" in site.read_health()
     for noun in ("db", "node"):  # The first fails, and the second shows what the agents know.
         messages = site.cli(noun, "list", "--timeout", "5s", code=None).messages
