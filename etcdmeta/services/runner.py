@@ -397,10 +397,10 @@ class ServiceRunner:
         status.waits_for_etcd = waits_for_etcd
         if has_begun and not (is_explained or service.is_job):  # The node then reports it. A job has its own record.
             self._supervisor.note_failure(worker.work_name, error, retry_in=MAX_RETRY_DELAY_SECONDS)
+            if not self._node_id and status.failures_in_a_row >= LASTING_FAILURES and not worker.has_given_way:
+                worker.has_given_way = True
+                worker.resign()
         status.failures += 1
-        if not self._node_id and status.failures_in_a_row >= LASTING_FAILURES and not worker.has_given_way:
-            worker.has_given_way = True
-            worker.resign()
         maximum = min(MAX_RETRY_DELAY_SECONDS, service.interval or MAX_RETRY_DELAY_SECONDS)
         return backoff_delay(worker.failed_tries, random.random(), first=2.0, maximum=maximum)
 

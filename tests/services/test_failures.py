@@ -30,8 +30,8 @@ class ScriptedService(ClusterService):
     name = "scripted"
     interval = 3600.0
 
-    def __init__(self, store: MetaStore) -> None:
-        self.runner: ServiceRunner = make_runner(store, [self])
+    def __init__(self, store: MetaStore, node_id: int) -> None:
+        self.runner: ServiceRunner = make_runner(store, [self], node_id=node_id)
         self._steps: queue.Queue[Step] = queue.Queue()
 
     def run(self, context: PassContext) -> str:
@@ -72,8 +72,8 @@ def be_away(*_: object, **__: object) -> None:
 
 
 @contextmanager
-def run_scripted_service(store: MetaStore) -> Iterator[ScriptedService]:
-    service = ScriptedService(store)
+def run_scripted_service(store: MetaStore, node_id: int = 1) -> Iterator[ScriptedService]:
+    service = ScriptedService(store, node_id)
     service.runner.start()
     try:
         yield service
@@ -105,6 +105,13 @@ def test_failures_are_counted_until_a_pass_succeeds(service: ScriptedService, er
         assert (status.failures_in_a_row, status.waits_for_etcd, status.problem) == (count, False, error.message)
     status = service.after(succeed)
     assert (status.failures_in_a_row, status.last_error, status.failures) == (0, None, 3)
+
+
+def test_a_process_without_a_node_gives_way_once_and_then_keeps_counting(store: MetaStore) -> None:
+    """If nobody takes the service over, the alert about its failures needs their number."""
+    with run_scripted_service(store, node_id=0) as service:
+        fail = fail_with(errors.Refused("no"))
+        assert [service.after(fail).failures_in_a_row for _ in range(8)] == [1, 2, 0, 1, 2, 3, 4, 5]
 
 
 @pytest.mark.parametrize(
