@@ -44,7 +44,7 @@ def ok_to_stop(
 
     It asks etcd, so an old cache never says yes, and neither does a full etcd. Before a yes, the other owners check
     their files. One that cannot do that is named in ``unchecked_nodes``, and its agent must show that it still runs:
-    at once if this process reaches its port, with ``tls`` if needed, and otherwise by outliving its lease. An owner
+    at once if this process reaches its port, with ``tls`` if needed, and otherwise by outliving two leases. An owner
     that stays silent for a minute, or until ``timeout``, does not count. One without an agent does. The call reserves
     nothing.
 

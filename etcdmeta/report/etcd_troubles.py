@@ -119,7 +119,7 @@ def find_cache_trouble(problem: str, error: EtcdMetaError | None) -> Trouble:
 
 
 def join_troubles(of_etcd: Sequence[Trouble], of_cluster: Iterable[Trouble]) -> list[Trouble]:
-    """If the endpoints explain why the cache is not current, that is said only once."""
+    """Returns both lists as one. It omits the cache's trouble if that repeats an outage that the endpoints show."""
     explained = {trouble.kind for trouble in of_etcd} & {Kind.NO_ENDPOINT, Kind.NO_MAJORITY, Kind.NOT_CURRENT}
     if explained - {Kind.NOT_CURRENT}:
         explained |= {Kind.NO_MAJORITY, Kind.NOT_CURRENT}

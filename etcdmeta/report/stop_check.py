@@ -252,14 +252,19 @@ def _describe_unchecked_files(files: FileFindings, unchecked_ids: set[int]) -> I
         yield f"the files on {names} were not checked, and may be lost: {reason}"
 
 
-def _find_warnings(snapshot: Snapshot, owned: ShardStatuses, node_ids: Collection[int], now: int) -> Iterator[str]:
-    partners = {owner.node_id for status, _ in owned.counted() for owner in _others(status, node_ids) if owner.serves}
+def _warn_of_partners(snapshot: Snapshot, partners: Collection[int], now: int) -> Iterator[str]:
+    """``partners``: the other serving owners, on which the answer relies."""
     if unreported := [node_id for node_id in partners if snapshot.is_live(node_id) is None]:
         yield f"no agent can be asked on {name_nodes(unreported)}, so it is unknown whether the database runs there"
     if unchecked := [each.node_id for each in map(snapshot.liveness, partners) if each and each.database_unchecked]:
         yield TroubleKind.NO_DATABASE_CHECK.wording.format(name_nodes(unchecked))
     if planned := [node_id for node_id in partners if snapshot.node(node_id).is_in_maintenance(now)]:
         yield f"in maintenance, and counted as running: {name_nodes(planned)}"
+
+
+def _find_warnings(snapshot: Snapshot, owned: ShardStatuses, node_ids: Collection[int], now: int) -> Iterator[str]:
+    partners = {owner.node_id for status, _ in owned.counted() for owner in _others(status, node_ids) if owner.serves}
+    yield from _warn_of_partners(snapshot, partners, now)
     if ungated := [node_id for node_id in node_ids if not snapshot.node(node_id).uses_gate]:
         names = name_nodes(ungated)
         yield f"the database on {names} does not use the gate: it must fetch the writes that it misses itself"

@@ -4,10 +4,13 @@ import itertools
 import os
 import signal
 import time
+from types import SimpleNamespace
 
 import pytest
 
 from etcdmeta import MetaStore, admin
+from etcdmeta.admin.operator import AgentTls
+from etcdmeta.admin.signs_of_life import SignsOfLife
 from etcdmeta.errors import WaitTimedOut
 from etcdmeta.model.entities import Liveness
 from etcdmeta.records import keys
@@ -85,6 +88,19 @@ def test_an_owner_out_of_reach_counts_once_it_has_outlived_its_lease_under_one_l
 
     monkeypatch.setattr(site.store.strategy, "read", read_after_an_election)
     assert "no answer from n2" in str(ask_briefly(4))
+
+
+def test_one_lease_is_not_enough_because_an_election_may_have_extended_it(site, monkeypatch):
+    add_owner_elsewhere(site, lease_seconds=10_000)
+    site.store.wait_for(lambda now: now.liveness(2), TIMEOUT)
+    signs = SignsOfLife(site.store, AgentTls(), lambda: TIMEOUT)
+
+    def find_silent_after(seconds):
+        clock = SimpleNamespace(monotonic=lambda: time.monotonic() + seconds)
+        monkeypatch.setattr("etcdmeta.admin.signs_of_life.time", clock)
+        return signs.find_silent(site.store.latest(), [2])
+
+    assert [find_silent_after(seconds) for seconds in (0, 11_000, 15_000, 22_000)] == [{2}, {2}, {2}, set()]
 
 
 def test_an_owner_without_an_agent_is_named_as_unknown(site):
