@@ -204,8 +204,7 @@ def restore_etcd(scene: Scene) -> None:
     monitor = scene.monitor
     scene.etcd.restore(scene.folder / "backup")
     wait_until(lambda: monitor.store.freshness().problem, "the agent has noticed")
-    with MetaStore.open(scene.endpoints, cluster=scene.cluster, timeout=TIMEOUT) as store:
-        store.wait_for(lambda snapshot: snapshot.has_unaccepted_restore, TIMEOUT)
+    scene.store.wait_for(lambda snapshot: snapshot.cluster.announced_restore, TIMEOUT)
 
 
 def accept_restore(scene: Scene) -> None:
