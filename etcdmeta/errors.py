@@ -392,7 +392,8 @@ class CommandTooLarge(Refused):
 class RecordUnreadable(Refused):
     """A stored record that the command needs cannot be decoded. ``etcdmeta shard status`` lists such records.
 
-    It is also raised if the value of a custom record does not fit the model with which a program reads it.
+    It is also raised if the value of a custom record does not fit the model with which a program reads it, or if a
+    change through a model would lose a part of it.
     """
 
 

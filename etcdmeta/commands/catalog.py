@@ -4,7 +4,7 @@
 # mypy: implicit-reexport
 
 from etcdmeta.commands.cluster import InitCluster
-from etcdmeta.commands.custom_record import DeleteRecord, SetRecord, check_version
+from etcdmeta.commands.custom_record import DeleteRecord, SetRecord, find_writer
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import PrecreateShardGroups, PruneShardGroups, TruncateShardGroups

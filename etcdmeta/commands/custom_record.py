@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Any, ClassVar, Self
 
-from pydantic import Field
+from pydantic import BaseModel, Field
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder
 from etcdmeta.errors import RecordChanged
 from etcdmeta.model.custom_records import (
     CLUSTER_SCOPE,
     CustomRecord,
+    ModelWriter,
     check_record_name,
     check_record_text,
     check_room,
@@ -20,6 +21,7 @@ from etcdmeta.model.custom_records import (
 from etcdmeta.model.durations import MICROSECOND
 from etcdmeta.model.entities import Id
 from etcdmeta.model.json_values import format_json
+from etcdmeta.model.round_trip import to_plain_json
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 
@@ -44,11 +46,20 @@ class SetRecord(Command):
     text: str = Field(repr=False)
     database: str = ""
     if_version: Id | None = None
+    _writer: ModelWriter | None = None
+    """Set if ``text`` is from a model. Agents do not get it, see `etcdmeta.store.delegated_records`."""
 
     @classmethod
     def of(cls, name: str, value: Any, *, database: str = "", if_version: int | None = None) -> Self:
-        """The command for a pydantic model or plain JSON. To keep unknown fields, see `CustomRecord.merge`."""
-        return cls(name=name, text=check_record_text(format_json(value)), database=database, if_version=if_version)
+        """The command for plain JSON, or for a pydantic model, which must pass the check of `CustomRecord.merge`.
+
+        Through agents, a model needs ``if_version`` if the call has an operation id, or changes the record twice.
+        """
+        text = check_record_text(format_json(to_plain_json(value)))
+        command = cls(name=name, text=text, database=database, if_version=if_version)
+        if isinstance(value, BaseModel):
+            command._writer = ModelWriter.of(value)
+        return command
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_record_name(self.name)
@@ -56,6 +67,8 @@ class SetRecord(Command):
         snapshot, what = context.snapshot, describe_record(self.name, self.database)
         old = snapshot.find_record(self.name, self.database)
         check_version(old, self.if_version, what)
+        if old is not None and self._writer is not None:
+            self._writer.check(old)
 
         builder, database_id = TransactionBuilder(), CLUSTER_SCOPE
         if self.database:
@@ -98,6 +111,11 @@ class DeleteRecord(Command):
         builder = TransactionBuilder().require_mod_revision(key, record.mod_revision).delete(key)
         result = {"database_id": record.database_id, "name": self.name, "version": record.version}
         return builder.build(f"deleted {what}", result)
+
+
+def find_writer(command: SetRecord) -> ModelWriter | None:
+    """None if the command was not made from a model."""
+    return command._writer  # noqa: SLF001 - a method would be a part of the public class
 
 
 def check_version(record: CustomRecord | None, required: int | None, what: str) -> None:

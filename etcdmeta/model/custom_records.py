@@ -1,15 +1,14 @@
 """`CustomRecord`: a JSON value that a program keeps in the metadata, and the limits of such records."""
 
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from pydantic import BaseModel, Field, ValidationError
 
 from etcdmeta.errors import InvalidInput, RecordTooLarge, RecordUnreadable, TooManyRecords
 from etcdmeta.model.entities import Id, Record
 from etcdmeta.model.json_values import check_plain_json, describe_misfit, parse_json, parse_model
-from etcdmeta.model.names import check_printable_name
-from etcdmeta.model.parse_marks import mark_models
-from etcdmeta.model.unknown_fields import UnknownFields
+from etcdmeta.model.names import check_printable_name, quote_short
+from etcdmeta.model.round_trip import find_losses, to_plain_json, unwrap
 
 M = TypeVar("M", bound=BaseModel)
 
@@ -19,6 +18,11 @@ CLUSTER_SCOPE: Final = 0
 MAX_TEXT_BYTES: Final = 64 << 10
 MAX_RECORDS: Final = 20_000
 MAX_TOTAL_BYTES: Final = 16 << 20
+
+_MAX_NAMED_FIELDS: Final = 5
+_ON_PURPOSE: Final = (
+    'to replace the value on purpose, store plain JSON, such as model_dump(mode="json", by_alias=True, round_trip=True)'
+)
 
 
 class CustomRecord(Record):
@@ -39,7 +43,7 @@ class CustomRecord(Record):
             return parse_json(self.text)
         except ValueError as error:
             raise RecordUnreadable(
-                f"the custom record {self.name!r} is not JSON: {error}", value=self.name, remedy="set it anew"
+                f"the custom record {self.name!r} is not JSON: {error}", value=self.name, remedy="set it to plain JSON"
             ) from None
 
     def parse(self, model: type[M]) -> M:
@@ -48,50 +52,74 @@ class CustomRecord(Record):
         Raises `RecordUnreadable` if the value does not fit the model.
         """
         try:
-            parsed = parse_model(model, self.text)
+            return parse_model(model, self.text)
         except ValidationError as error:
             raise RecordUnreadable(
                 f"the custom record {self.name!r} does not fit {model.__name__}: {describe_misfit(error, model)}",
                 value=self.name,
-                remedy="use the model of the program that wrote it, or treat it as plain JSON",
+                remedy=f"use the model of the program that wrote it, or read it as plain JSON; {_ON_PURPOSE}",
             ) from None
-        mark_models(parsed, self.text)
-        return parsed
 
     def merge(self, changed: BaseModel) -> Any:
-        """A changed value as plain JSON, with the fields of this record that its model does not know.
+        """A changed model as plain JSON, if it can replace this value without a loss. Store it with this ``version``.
 
-        Assigning the value that the model has read is no change. These are stored as the model writes them: a simple
-        value that was moved to another key, and a changed part that the model reads in another shape, such as
-        ``Json[…]``. If a before-validator renames a field, let it prefer the new name, because the old one stays.
+        The model's class must give back all that is stored, at the same place and with the same value. Stored fields
+        that the class does not declare must be in ``changed``, unless they were deleted from it.
 
-        Without ``extra="allow"``, a nested model gets the unknown fields of:
-
-        - itself, if it was changed, renamed or moved;
-        - its original, if ``model_copy`` has made it;
-        - the one with the same ``id`` (or ``_id``) in the same list or field, if it is new, whatever their names are;
-        - the one that it replaces, if it is new and has the same name, or no name;
-        - nothing, if it is new and has another name.
-
-        The rule for an equal id does not hold for one that is null, empty, a default, or shared by several items of the
-        list.
-
-        In the last two rules, an object's name consists of its ``id`` and its ``name``, as far as it has these.
-        Without both, items of a list must agree in ``kind``, in ``type``, and in the first key that ends in ``_id``,
-        ``Id``, ``uid``, ``name``, ``login`` or ``email``. Models must also agree in their first string beside ``kind``
-        and ``type``. A dict or a dataclass in a list counts as new, unless it is the very object that `update_record`
-        has passed.
-
-        The logger ``etcdmeta.records`` warns of these guesses:
-
-        - A new object has replaced one with unknown fields.
-        - One of several items that the model reads as equal was removed.
-        - A list was changed from which a validator or a set drops items. These items are deleted.
-        - A validator would read the stored form of a part as another value. That part is stored as the model writes it.
-
-        Raises `RecordUnreadable`, `InvalidInput`.
+        Raises `RecordUnreadable`, which names the fields, and `InvalidInput`.
         """
-        return UnknownFields(self.name, self.value, self.parse(type(changed))).add_to(changed)
+        plain = to_plain_json(changed)
+        ModelWriter.of(changed).check(self)
+        return plain
+
+
+class ModelWriter(NamedTuple):
+    """What decides whether an instance of a model may replace a stored value."""
+
+    model: type[BaseModel]
+    extra_names: frozenset[str]
+    """The undeclared fields that the instance has, or that were deleted from it."""
+
+    @classmethod
+    def of(cls, value: BaseModel) -> Self:
+        top = unwrap(value)
+        if not isinstance(top, BaseModel):
+            return cls(type(value), frozenset())
+        # pydantic leaves the name of a deleted field in this set, and passes it on to copies.
+        deleted = top.model_fields_set - type(top).model_fields.keys()
+        return cls(type(value), frozenset(deleted.union(top.model_extra or ())))
+
+    def check(self, record: CustomRecord) -> None:
+        """Raises `RecordUnreadable` if the instance would lose something of the record."""
+        top = unwrap(parse_without_loss(record, self.model))
+        stored = top.model_extra if isinstance(top, BaseModel) else None
+        if missing := [name for name in stored or () if name not in self.extra_names]:
+            raise RecordUnreadable(
+                f"this {self.model.__name__} lacks {_name_fields(missing)} of the custom record {record.name!r}",
+                value=record.name,
+                rule='extra="allow" keeps undeclared fields only in the object that has read them, and in its copies',
+                remedy=f"change the object that `parse` or update_record gives you, or its model_copy; {_ON_PURPOSE}",
+            )
+
+
+def parse_without_loss(record: CustomRecord, model: type[M]) -> M:
+    """Raises `RecordUnreadable` unless the model gives back all that is stored."""
+    stored, parsed = record.value, record.parse(model)
+    if losses := find_losses(stored, parsed):
+        raise RecordUnreadable(
+            f"{model.__name__} would lose or alter {_name_fields(losses)} of the custom record {record.name!r}",
+            value=record.name,
+            rule="a model can change a record only if it gives back all that is stored",
+            remedy='keep an undeclared field with extra="allow" on its own model, which must not be a dataclass; '
+            f"change a declared field so that it is written as it is stored; {_ON_PURPOSE}",
+        )
+    return parsed
+
+
+def _name_fields(paths: list[str]) -> str:
+    named = ", ".join(quote_short(path) if path else "the value" for path in paths[:_MAX_NAMED_FIELDS])
+    more = len(paths) - _MAX_NAMED_FIELDS
+    return f"{named} and {more:,} more" if more > 0 else named
 
 
 class CustomUsage(NamedTuple):

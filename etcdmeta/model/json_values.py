@@ -32,11 +32,7 @@ def parse_json(text: str) -> Any:
 
 
 def format_json(value: Any) -> str:
-    """The text of a model, or of plain JSON. Raises `InvalidInput`."""
-    if isinstance(value, BaseModel):
-        plain = dump_model(value)
-        check_reads_back(plain, value)
-        return format_json(plain)
+    """The text of plain JSON. Raises `InvalidInput`."""
     check_plain_json(value)
     try:
         return to_json(value).decode()
@@ -44,16 +40,9 @@ def format_json(value: Any) -> str:
         raise _not_json("a text that is not valid UTF-8") from None
 
 
-def spell_json(value: Any) -> str:
-    """The same text for all equal values of plain JSON."""
-    return _SORTING_ENCODER.encode(value)
-
-
 def is_same_json(one: Any, other: Any) -> bool:
     """Unlike ``==``, this tells true from 1, and 1 from 1.0."""
-    if type(one) in _SIMPLE_TYPES:
-        return type(one) is type(other) and bool(one == other)
-    return spell_json(one) == spell_json(other)
+    return _SORTING_ENCODER.encode(one) == _SORTING_ENCODER.encode(other)
 
 
 def check_plain_json(value: Any, depth: int = 0) -> None:
@@ -110,14 +99,14 @@ def parse_model(model: type[M], text: str) -> M:
 def dump_model(value: BaseModel) -> Any:
     """A model as plain JSON. Raises `InvalidInput`."""
     try:
-        # The warnings would show values. `check_reads_back` finds the same faults.
+        # The warnings would show values. `read_back` finds the same faults.
         return value.model_dump(mode="json", by_alias=True, round_trip=True, warnings=False)
     except ValueError:
         raise _not_json(f"a part that {type(value).__name__} cannot write as JSON") from None
 
 
-def check_reads_back(plain: Any, value: BaseModel) -> None:
-    """Raises `InvalidInput` unless the model of ``value`` makes the same value from ``plain``.
+def read_back(plain: Any, value: M) -> M:
+    """What the model of ``value`` makes from ``plain``. Raises `InvalidInput` unless that is the same value.
 
     pydantic checks neither an assignment nor ``model_copy``, so one wrong update could lock all readers out.
     """
@@ -128,8 +117,8 @@ def check_reads_back(plain: Any, value: BaseModel) -> None:
         problem = describe_misfit(error, model)
     else:
         problem = _Comparison().describe_loss(value, read)
-    if not problem:
-        return
+        if not problem:
+            return read
     raise InvalidInput(
         f"this {model.__name__} cannot be stored: {problem}",
         value=model.__name__,
@@ -162,6 +151,8 @@ class _Comparison:
             # A model's author has decided that its excluded fields are not stored.
             if not info.exclude and not self._is_kept(getattr(given, name, None), getattr(read, name, None)):
                 return f"field {name!r} would come back changed"
+        if (given.model_extra or {}).keys() - (read.model_extra or {}).keys() - type(read).model_fields.keys():
+            return "an extra field would not come back"
         # An extra field has no declared type, so a date may come back as a text. But pydantic writes NaN as null.
         numbers = (nested for nested in iterate_nested(given.model_extra) if isinstance(nested, float))
         if not all(map(math.isfinite, numbers)) and not self._is_kept(given.model_extra, read.model_extra):

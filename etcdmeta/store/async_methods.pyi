@@ -414,11 +414,11 @@ class AsyncMethods:
     ) -> CustomRecord:
         """Store a pydantic model or plain JSON under a name, for a database or for the cluster.
 
-        ``if_version``: the record must have this version; with 0, it must not exist. A model that changes a version
-        keeps the fields that it does not know. In all other cases, the whole value is replaced.
+        ``if_version``: the record must have this version; with 0, it must not exist. Plain JSON replaces
+        whatever is stored. A model does so only if it passes the check of `CustomRecord.merge`.
 
-        Returns the record as this call has written it. Raises `RecordChanged`, `DatabaseNotFound`, `InvalidInput`,
-        `TooManyRecords`, and the errors of `execute`.
+        Returns the record as this call has written it. Raises `RecordChanged`, `RecordUnreadable`, `DatabaseNotFound`,
+        `InvalidInput`, `TooManyRecords`, and the errors of `execute`.
         """
 
     @overload
@@ -436,11 +436,11 @@ class AsyncMethods:
         """Read a custom record, and store what ``change`` returns for its value. Repeats both after a conflict.
 
         ``change`` gets its own copy of the value, or of ``default`` if the record does not exist. That is an instance
-        of ``model``, or of the model of ``default``, or plain JSON without either. What ``change`` leaves alone stays
-        as it is stored, also if a model does not know it. If the value stays the same, nothing is committed.
+        of ``model``, or of the model of ``default``, or plain JSON without either. If the value stays the same,
+        nothing is committed. Otherwise a model must pass the check of `CustomRecord.merge`.
 
         ``timeout`` holds for each request, and no attempt begins after it. Raises `ConflictPersists` then,
-        `RecordNotFound` without a default, `RecordUnreadable`, the errors of `set_record`, and those of ``change``.
+        `RecordNotFound` without a default, the errors of `set_record`, and those of ``change``.
         """
 
     @overload
@@ -458,11 +458,11 @@ class AsyncMethods:
         """Read a custom record, and store what ``change`` returns for its value. Repeats both after a conflict.
 
         ``change`` gets its own copy of the value, or of ``default`` if the record does not exist. That is an instance
-        of ``model``, or of the model of ``default``, or plain JSON without either. What ``change`` leaves alone stays
-        as it is stored, also if a model does not know it. If the value stays the same, nothing is committed.
+        of ``model``, or of the model of ``default``, or plain JSON without either. If the value stays the same,
+        nothing is committed. Otherwise a model must pass the check of `CustomRecord.merge`.
 
         ``timeout`` holds for each request, and no attempt begins after it. Raises `ConflictPersists` then,
-        `RecordNotFound` without a default, `RecordUnreadable`, the errors of `set_record`, and those of ``change``.
+        `RecordNotFound` without a default, the errors of `set_record`, and those of ``change``.
         """
 
     @overload
@@ -480,11 +480,11 @@ class AsyncMethods:
         """Read a custom record, and store what ``change`` returns for its value. Repeats both after a conflict.
 
         ``change`` gets its own copy of the value, or of ``default`` if the record does not exist. That is an instance
-        of ``model``, or of the model of ``default``, or plain JSON without either. What ``change`` leaves alone stays
-        as it is stored, also if a model does not know it. If the value stays the same, nothing is committed.
+        of ``model``, or of the model of ``default``, or plain JSON without either. If the value stays the same,
+        nothing is committed. Otherwise a model must pass the check of `CustomRecord.merge`.
 
         ``timeout`` holds for each request, and no attempt begins after it. Raises `ConflictPersists` then,
-        `RecordNotFound` without a default, `RecordUnreadable`, the errors of `set_record`, and those of ``change``.
+        `RecordNotFound` without a default, the errors of `set_record`, and those of ``change``.
         """
 
     async def delete_record(

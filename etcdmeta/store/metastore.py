@@ -49,6 +49,7 @@ from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.store.actors import add_etcd_user
 from etcdmeta.store.command_methods import CommandMethods
 from etcdmeta.store.committer import Committer, EtcdCommitter
+from etcdmeta.store.delegated_records import needs_check, submit_checked
 from etcdmeta.store.history import (
     HistoryFilter,
     follow_history,
@@ -400,14 +401,20 @@ class MetaStore(CommandMethods, RecordMethods):
         self, commands: Sequence[Command], timeout: float | None, operation_id: str | None, fence: Fence | None = None
     ) -> tuple[Outcome, ...]:
         _check_fence(fence)
-        now, real_time = self._clock.now(), self.internal.clock.now()
-        first_id = make_operation_id(real_time) if operation_id is None else operation_id
-        ids = derive_operation_ids(first_id, len(commands))
-        operations = [
-            Operation(own_id, command, ACTING_FOR.get() or self._actor, now, operation_id is not None, fence=fence)
-            for own_id, command in zip(ids, commands, strict=True)
-        ]
-        return self.internal.submit(operations, timeout=timeout)
+
+        def submit(checked: Sequence[Command], seconds: float | None) -> tuple[Outcome, ...]:
+            now, real_time = self._clock.now(), self.internal.clock.now()
+            first_id = make_operation_id(real_time) if operation_id is None else operation_id
+            ids, actor = derive_operation_ids(first_id, len(checked)), ACTING_FOR.get() or self._actor
+            operations = [
+                Operation(own_id, command, actor, now, operation_id is not None, fence=fence)
+                for own_id, command in zip(ids, checked, strict=True)
+            ]
+            return self.internal.submit(operations, timeout=seconds)
+
+        if not isinstance(self._committer, EtcdCommitter) and any(map(needs_check, commands)):
+            return submit_checked(self, commands, submit, operation_id, self.internal.deadline(timeout))
+        return submit(commands, timeout)
 
     def plan(self, command: Command, *, timeout: float | None = None) -> PreparedTransaction:
         """What a command would compare and write now, without writing anything.

@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
-import random
-import threading
-import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, overload
-from weakref import WeakValueDictionary
 
 from pydantic import BaseModel
 
 from etcdmeta.commands.base import Command
 from etcdmeta.consensus.interrupts import LazyModule
 from etcdmeta.consensus.leased_key import Fence
-from etcdmeta.errors import ConflictPersists, InvalidInput, RecordChanged
-from etcdmeta.model.backoff import backoff_delay
-from etcdmeta.model.custom_records import CustomRecord, describe_record
+from etcdmeta.errors import InvalidInput, RecordChanged
+from etcdmeta.model.custom_records import CustomRecord, parse_without_loss
 from etcdmeta.model.json_values import format_json, is_same_json
+from etcdmeta.model.round_trip import is_unchanged, to_plain_json
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.unknown_fields import UnknownFields
-from etcdmeta.store.listeners import seconds_until
 from etcdmeta.store.operations import Outcome
 from etcdmeta.store.preparation import before_commit
+from etcdmeta.store.turns import repeat_in_turn
 
 if TYPE_CHECKING:
     from etcdmeta.commands import catalog as commands
@@ -34,8 +29,6 @@ M = TypeVar("M", bound=BaseModel)
 
 PlainJson = Mapping[str, Any] | Sequence[Any] | str | float
 """A JSON value other than null. To a type checker, ``float`` includes ``int`` and ``bool``."""
-
-_TURNS: WeakValueDictionary[Hashable, threading.Lock] = WeakValueDictionary()
 
 
 class RecordMethods(ABC):
@@ -62,22 +55,14 @@ class RecordMethods(ABC):
     ) -> CustomRecord:
         """Store a pydantic model or plain JSON under a name, for a database or for the cluster.
 
-        ``if_version``: the record must have this version; with 0, it must not exist. A model that changes a version
-        keeps the fields that it does not know. In all other cases, the whole value is replaced.
+        ``if_version``: the record must have this version; with 0, it must not exist. Plain JSON replaces
+        whatever is stored. A model does so only if it passes the check of `CustomRecord.merge`.
 
-        Returns the record as this call has written it. Raises `RecordChanged`, `DatabaseNotFound`, `InvalidInput`,
-        `TooManyRecords`, and the errors of `execute`.
+        Returns the record as this call has written it. Raises `RecordChanged`, `RecordUnreadable`, `DatabaseNotFound`,
+        `InvalidInput`, `TooManyRecords`, and the errors of `execute`.
         """
-        deadline = self._deadline(timeout)
         command = commands.SetRecord.of(name, value, database=database, if_version=if_version)
-        if command.if_version and isinstance(value, BaseModel):
-            with before_commit():
-                snapshot = self.read_consistent(timeout)
-            what = describe_record(name, database)
-            commands.check_version(snapshot.find_record(name, database), command.if_version, what)
-            merged = snapshot.record(name, database).merge(value)
-            command = commands.SetRecord.of(name, merged, database=database, if_version=if_version)
-        return self._commit_record(command, fence, seconds_until(deadline))
+        return self._commit_record(command, fence, timeout)
 
     @overload
     def update_record(
@@ -132,11 +117,11 @@ class RecordMethods(ABC):
         """Read a custom record, and store what ``change`` returns for its value. Repeats both after a conflict.
 
         ``change`` gets its own copy of the value, or of ``default`` if the record does not exist. That is an instance
-        of ``model``, or of the model of ``default``, or plain JSON without either. What ``change`` leaves alone stays
-        as it is stored, also if a model does not know it. If the value stays the same, nothing is committed.
+        of ``model``, or of the model of ``default``, or plain JSON without either. If the value stays the same,
+        nothing is committed. Otherwise a model must pass the check of `CustomRecord.merge`.
 
         ``timeout`` holds for each request, and no attempt begins after it. Raises `ConflictPersists` then,
-        `RecordNotFound` without a default, `RecordUnreadable`, the errors of `set_record`, and those of ``change``.
+        `RecordNotFound` without a default, the errors of `set_record`, and those of ``change``.
         """
         commands.SetRecord(name=name, text="", database=database)  # It refuses arguments of other types.
         if model is None and isinstance(default, BaseModel):
@@ -148,6 +133,12 @@ class RecordMethods(ABC):
                 snapshot = self.read_consistent(timeout)
                 old = snapshot.record(name, database) if default is None else snapshot.find_record(name, database)
                 value = _apply(change, old, model, default)
+            if old is not None and isinstance(value, BaseModel):
+                if is_unchanged(old.value, old.parse(type(value)), value):
+                    return old
+                if model not in (None, type(value)):  # A subclass has only what the function was given.
+                    parse_without_loss(old, model)
+                value = old.merge(value)
             command = commands.SetRecord.of(name, value, database=database, if_version=old.version if old else 0)
             if old is not None and is_same_json(old.value, value):
                 return old
@@ -156,15 +147,7 @@ class RecordMethods(ABC):
             except RecordChanged:
                 return None
 
-        record = attempt() or _repeat_in_turn(attempt, (self, database, name), deadline)
-        if record is None:
-            raise ConflictPersists(
-                f"other writers kept changing the {describe_record(name, database)}",
-                value=name,
-                rule="this update has changed nothing",
-                remedy="try again with a longer timeout, or give each writer a record of its own",
-            )
-        return record
+        return repeat_in_turn(attempt, self, name, database, deadline)
 
     def delete_record(
         self,
@@ -191,53 +174,24 @@ class RecordMethods(ABC):
         )
 
 
-def _repeat_in_turn(attempt: Callable[[], CustomRecord | None], key: Hashable, deadline: float) -> CustomRecord | None:
-    """Repeats an update that has lost, until the deadline.
-
-    Only one writer wins each round, so the threads with one ``key`` take turns. That only saves attempts.
-    """
-    turn = _TURNS.setdefault(key, threading.Lock())
-    if not turn.acquire(timeout=min(seconds_until(deadline), threading.TIMEOUT_MAX)):
-        return None
-    try:
-        conflicts = 0
-        while seconds_until(deadline) > 0:
-            if (record := attempt()) is not None:
-                return record
-            conflicts += 1
-            time.sleep(backoff_delay(conflicts, random.random(), first=0.002, maximum=0.1))
-        return None
-    finally:
-        turn.release()
-
-
 def _apply(change: Callable[[Any], Any], old: CustomRecord | None, model: type[BaseModel] | None, default: Any) -> Any:
     """The value to store in place of a record, or as a new one."""
     if not callable(change):
         raise InvalidInput(
             "invalid value for change", rule="it is a function", remedy="to store a given value, use set_record"
         )
-    base = old or CustomRecord(database_id=0, name="default", text=format_json(default), version=0)
-    if model is not None:
-        return _apply_to_model(change, base, model)
-    changed = change(base.value)
+    base = old or CustomRecord(database_id=0, name="default", text=format_json(to_plain_json(default)), version=0)
+    changed = change(base.value if model is None else base.parse(model))
+    if model is not None and not isinstance(changed, model):
+        raise InvalidInput(
+            f"the function for update_record has returned the type {type(changed).__name__}",
+            rule=f"it must return an instance of {model.__name__}",
+            remedy="return the model, also if the function has changed its argument; for plain JSON, pass no model",
+        )
     if changed is None:
         raise InvalidInput(
             "the function for update_record has returned None",
             rule="it must return the new value, also if it has changed its argument",
             remedy="add a return statement; to store null, use set_record",
         )
-    return base.merge(changed) if isinstance(changed, BaseModel) else changed
-
-
-def _apply_to_model(change: Callable[[Any], Any], base: CustomRecord, model: type[BaseModel]) -> Any:
-    parsed = base.parse(model)
-    unknown = UnknownFields(base.name, base.value, parsed)
-    changed = change(parsed)
-    if not isinstance(changed, model):
-        raise InvalidInput(
-            f"the function for update_record has returned the type {type(changed).__name__}",
-            rule=f"it must return an instance of {model.__name__}, so that unknown fields can be kept",
-            remedy="return the model, also if the function has changed its argument",
-        )
-    return unknown.add_to(changed)
+    return changed

@@ -1,15 +1,13 @@
-"""The values of custom records: what is refused, and what an older model keeps."""
+"""The values of custom records, and which ones are refused."""
 
 import json
-from datetime import date, datetime
+from datetime import date
 from typing import Annotated, Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 from pydantic import AfterValidator, BaseModel, Field, RootModel, SecretStr, create_model, field_validator
 
-from etcdmeta import CustomRecord, MetaStore, errors
+from etcdmeta import CustomRecord, errors
 from etcdmeta.commands.custom_record import SetRecord
 from etcdmeta.model.custom_records import MAX_TEXT_BYTES, check_record_text
 
@@ -17,12 +15,6 @@ from etcdmeta.model.custom_records import MAX_TEXT_BYTES, check_record_text
 class Rule(BaseModel, extra="forbid"):
     name: str
     days: int = 1
-
-
-class Settings(BaseModel):
-    main_rule: Rule = Field(alias="mainRule")
-    tenants: dict[str, Rule]
-    since: datetime
 
 
 class Loose(BaseModel):
@@ -38,95 +30,6 @@ class Open(BaseModel, extra="allow"):
 
 def record_of(value):
     return CustomRecord(database_id=0, name="r", text=json.dumps(value), version=1)
-
-
-def test_an_older_model_keeps_unknown_fields_at_every_depth():
-    rule = {"name": "a", "days": 1, "new": [2**70]}
-    stored = {"mainRule": rule, "tenants": {"x": rule, "y": rule}, "since": "2026-01-01T00:00:00.123456789Z", "z": None}
-    settings = record_of(stored).parse(Settings)
-    settings.main_rule = Rule(name="a", days=2)
-    settings.tenants["x"].days = 3
-    del settings.tenants["y"]
-    changed = {"mainRule": rule | {"days": 2}, "tenants": {"x": rule | {"days": 3}}}
-    assert record_of(stored).merge(settings) == stored | changed
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "origins"),
-    [
-        ("a1 b1 c1", "c1 a1", [2, 0]),
-        ("a1 b1 c1", "d1 a1 b1 c1", [None, 0, 1, 2]),
-        ("a1 b1 c1", "c2 b2", [2, 1]),
-        ("a1 b1 c1", "a1 x1 c1", [0, None, 2]),
-        ("a1 b1 c1", "b1 c1 d1", [1, 2, None]),
-        ("a1 a2 a3", "a2 a3 a4", [1, 2, None]),
-        ("a1 a1", "a1 a1 a1", [0, 1, None]),
-        ("a1 a1", "a2 a1", [0, 1]),
-        ("a1 b1 c1 c1", "b2 c1 c1", [1, 2, 3]),
-        ("a1 b2", "a2 b3", [0, 1]),
-        ("a1 b2", "b2 c1", [1, None]),
-        ("a1", "", []),
-    ],
-)
-def test_unknown_fields_stay_with_their_item_of_a_list(before, after, origins):
-    stored = [{"new": place, "name": name, "days": int(days)} for place, (name, days) in enumerate(before.split())]
-    changed = RootModel[list[Rule]]([Rule(name=name, days=int(days)) for name, days in after.split()])
-    assert [item.get("new") for item in record_of(stored).merge(changed)] == origins
-
-
-class Other(BaseModel):
-    kind: int
-
-
-class Rules(BaseModel):
-    active: list[Rule]
-    named: dict[str, Rule | Other]
-
-
-def test_an_update_moves_unknown_fields_with_their_objects():
-    def rearrange(rules):
-        rules.named["moved"] = rules.active.pop()
-        rules.named["moved"].name = "z"
-        rules.active.append(Rule(name="a"))
-        rules.named["x"], rules.named["y"] = Other(kind=1), rules.named["y"].model_copy(update={"days": 2})
-        return rules
-
-    a, b, c = ({"name": name, "days": 1, "new": name} for name in "abc")
-    with MetaStore.open("local://") as store:
-        store.init_cluster()
-        store.set_record("r", {"active": [a], "named": {"x": b, "y": c}})
-        assert store.update_record("r", rearrange, model=Rules).value == {
-            "active": [{"name": "a", "days": 1}],
-            "named": {"x": {"kind": 1}, "y": c | {"days": 2}, "moved": a | {"name": "z"}},
-        }
-
-
-class Respelled(BaseModel, populate_by_name=True):
-    max_days: int = Field(alias="maxDays")
-    by_time: dict[datetime, int]
-    ratios: set[float]
-    ordered: Annotated[list[int], AfterValidator(sorted)]
-
-
-def test_what_a_model_writes_in_another_way_is_neither_unknown_nor_lost():
-    record = record_of({"max_days": 1, "by_time": {"2026-01-01T00:00:00+00:00": 1}, "ratios": [3, 1], "ordered": [2]})
-    changed = record.parse(Respelled)
-    changed.by_time.clear()
-    changed.ratios.remove(1)
-    changed.ordered.append(1)
-    assert record.merge(changed) == {"maxDays": 1, "by_time": {}, "ratios": [3.0], "ordered": [2, 1]}
-
-
-JSON = st.recursive(
-    st.sampled_from([None, True, False, 0, 1, 1.0, 2**70, "", "a"]),
-    lambda items: st.lists(items, max_size=3) | st.dictionaries(st.sampled_from("abc"), items),
-    max_leaves=8,
-)
-
-
-@given(JSON, JSON)
-def test_a_model_that_knows_everything_stores_exactly_its_value(stored, changed):
-    assert json.dumps(record_of(stored).merge(RootModel[Any](changed))) == json.dumps(changed)
 
 
 def make_cycle():
@@ -153,7 +56,9 @@ def make_cycle():
         Loose(secret="hidden"),
         Loose(anything=object()),
         Loose(one_way=1),
-        Rules(active=[create_model("Longer", __base__=Rule, more=str)(name="a", more="hidden")], named={}),
+        RootModel[list[Rule]]([create_model("Longer", __base__=Rule, more=str)(name="a", more="hidden")]),
+        RootModel[Annotated[str, AfterValidator(lambda text: f"{text}!")]]("hidden"),
+        RootModel[Annotated[Loose | Open, Field(union_mode="left_to_right")]].model_construct(Open(more="hidden")),
     ],
     ids=lambda value: type(value).__name__,
 )

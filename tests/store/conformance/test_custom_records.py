@@ -2,12 +2,14 @@
 
 import asyncio
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, create_model
 
 from etcdmeta import AsyncMetaStore, CustomRecord, errors, new_operation_id
 from etcdmeta.commands.custom_record import DeleteRecord, SetRecord
+from etcdmeta.commands.database import CreateDatabase
 from etcdmeta.model import custom_records
 from etcdmeta.records import keys
 from etcdmeta.records.pb import records_pb2 as pb
@@ -18,6 +20,22 @@ from tests.store.worlds import TIMEOUT, run_concurrently, wait_for_revision
 
 class Counter(BaseModel):
     count: int = 0
+
+
+class OpenCounter(Counter, extra="allow"):
+    pass
+
+
+class NewerCounter(Counter):
+    new: int = 0
+
+
+class Listener(BaseModel):
+    port: int
+
+
+class Server(BaseModel):
+    listeners: list[Listener]
 
 
 def add_one(counter):
@@ -121,7 +139,7 @@ def test_an_update_that_fails_or_changes_nothing_commits_nothing(world, store):
 @runs_on("local")
 def test_an_update_that_always_loses_ends(store, monkeypatch):
     seconds_left = iter([3, 2, 1, 0])
-    monkeypatch.setattr("etcdmeta.store.record_methods.seconds_until", lambda _: next(seconds_left))
+    monkeypatch.setattr("etcdmeta.store.turns.seconds_until", lambda _: next(seconds_left))
 
     def overtaken(_):
         store.execute(SetRecord.of("r", "faster"))
@@ -135,8 +153,8 @@ def test_an_update_that_always_loses_ends(store, monkeypatch):
 @runs_on("etcd")
 def test_values_of_a_newer_program_stop_nothing_and_keep_their_fields(world, store):
     store.set_record("r", {"count": 1, "new": 7})
-    updated = store.update_record("r", add_one, model=Counter)
-    assert store.set_record("r", Counter(count=5), if_version=updated.version).value == {"count": 5, "new": 7}
+    updated = store.update_record("r", lambda old: old.model_copy(update={"count": 2}), model=OpenCounter)
+    assert updated.value == {"count": 2, "new": 7}
 
     later_field = b"\xf8\x07\x01"
     for text in (b'{"count": "hidden"}', b"\xff hidden"):
@@ -145,6 +163,8 @@ def test_values_of_a_newer_program_stop_nothing_and_keep_their_fields(world, sto
         with pytest.raises(errors.RecordUnreadable) as caught:
             store.update_record("r", add_one, model=Counter)
         assert "hidden" not in str(caught.value)
+        with pytest.raises(errors.RecordUnreadable, match="plain JSON"):
+            store.set_record("r", Counter())
         assert store.set_record("r", 1).version == 2**52 + 1
         assert world.value(keys.custom(0, "r")).endswith(later_field)
 
@@ -152,6 +172,121 @@ def test_values_of_a_newer_program_stop_nothing_and_keep_their_fields(world, sto
     with pytest.raises(errors.RecordUnreadable):
         snapshot.find_record("r")
     assert store.set_record("other", 1).value == 1
+
+
+@runs_on("etcd", "agent")
+def test_no_way_to_store_a_model_drops_a_field_that_it_lacks(world, store):
+    old = store.set_record("r", {"count": 1, "new": 7})
+    edited = old.parse(Counter)
+    edited.count = 2
+    generation, command = world.generation(), SetRecord.of("r", edited)
+    for change in (
+        partial(store.set_record, "r", edited),
+        partial(store.set_record, "r", edited, if_version=old.version),
+        partial(store.set_record, "r", OpenCounter(count=2)),
+        partial(store.update_record, "r", add_one, model=Counter),
+        partial(store.update_record, "r", lambda _: edited),
+        partial(store.update_record, "r", lambda _: OpenCounter(count=2), model=OpenCounter),
+        partial(store.update_record, "r", lambda _: NewerCounter(), model=Counter),
+        partial(store.plan, command),
+        partial(store.execute, command),
+        partial(store.execute_all, [SetRecord.of("other", 1), command]),
+        lambda: asyncio.run(set_in_task(world, "r", edited)),
+    ):
+        with pytest.raises(errors.RecordUnreadable, match="'new'") as caught:
+            change()
+        assert 'extra="allow"' in f"{caught.value.rule} {caught.value.remedy}"
+    assert store.update_record("r", lambda same: same, model=Counter).version == old.version
+    assert world.generation() == generation
+
+    store.set_record("r", edited.model_dump(mode="json"))
+    assert store.set_record("r", Counter(count=3)).value == values(store)["r"] == {"count": 3}
+
+
+async def set_in_task(world, name, value):
+    store = AsyncMetaStore(world.open())
+    try:
+        await store.set_record(name, value)
+    finally:
+        await store.close()
+
+
+@runs_on("etcd")
+def test_a_new_item_inherits_nothing_from_a_removed_one(store):
+    def replace(server):
+        server.listeners = [Listener(port=80)]
+        return server
+
+    class OpenServer(Server):
+        listeners: list[create_model("OpenListener", __base__=Listener, __cls_kwargs__={"extra": "allow"})]
+
+    stored = {"listeners": [{"port": 22, "admin": True}]}
+    store.set_record("r", stored)
+    with pytest.raises(errors.RecordUnreadable, match=r"'listeners\[0\].admin'"):
+        store.update_record("r", replace, model=Server)
+    assert values(store) == {"r": stored}
+    replaced = store.update_record("r", lambda _: OpenServer(listeners=[{"port": 80}]), model=OpenServer)
+    assert replaced.value == {"listeners": [{"port": 80}]}
+
+
+@runs_on("etcd", "agent")
+@pytest.mark.parametrize("exists", [True, False])
+def test_a_change_between_the_check_and_the_commit_is_checked_too(world, store, monkeypatch, exists):
+    other, rivals = world.open(), []
+    # Direct stores check in the command, and the others before they submit it.
+    owner, name = (store.internal, "submit") if world.kind == "agent" else (store.strategy, "transact")
+    send = getattr(owner, name)
+
+    def overtaken(*arguments, **options):
+        if rivals:
+            other.set_record("r", rivals.pop())
+        return send(*arguments, **options)
+
+    if exists:
+        store.set_record("r", Counter())
+    monkeypatch.setattr(owner, name, overtaken)
+    rivals.append({"count": 1, "new": 7})
+    with pytest.raises(errors.RecordUnreadable, match="'new'"):
+        store.set_record("r", Counter(count=2))
+    assert values(store) == {"r": {"count": 1, "new": 7}}
+
+    store.set_record("r", {"count": 3})
+    rivals.extend([{"count": 4}, {"count": 5}])
+    assert store.set_record("r", Counter(count=6)).value == values(store)["r"] == {"count": 6}
+    rivals.append({"count": 7})
+    store.execute_all([SetRecord.of("r", Counter(count=8)), SetRecord.of("s", 1, if_version=0)])
+    with pytest.raises(errors.RecordChanged, match="'s'"):
+        store.execute_all([SetRecord.of("r", Counter()), SetRecord.of("s", 2, if_version=0)])
+    assert values(store) == {"r": {"count": 8}, "s": 1}
+
+
+@runs_on("etcd", "agent")
+def test_a_replay_with_a_model_gets_its_outcome_whatever_is_stored_by_then(world, store, monkeypatch):
+    new_database = [CreateDatabase(name="new"), SetRecord.of("r", Counter(), database="new")]
+    version = store.execute_all(new_database)[1].result["version"]
+    command = SetRecord.of("r", Counter(count=1), database="new", if_version=version)
+    replay = partial(store.execute, command, operation_id=new_operation_id())
+    first = replay()
+    store.set_record("r", {"new": 7}, database="new")
+    assert replay() == first
+
+    unconditional = partial(store.execute, SetRecord.of("s", Counter()), operation_id=new_operation_id())
+    twice = partial(store.execute_all, [SetRecord.of("t", {"new": 7}), SetRecord.of("t", Counter())])
+    if world.kind != "agent":
+        first = unconditional()
+        store.set_record("s", {"new": 7})
+        assert unconditional() == first
+        with pytest.raises(errors.RecordUnreadable):
+            twice()
+        return
+    for change in (unconditional, twice):
+        with pytest.raises(errors.InvalidInput, match="through agents"):
+            change()
+    monkeypatch.setattr(store, "read_consistent", Mock(side_effect=errors.WaitTimedOut("late")))
+    with pytest.raises(errors.OutcomeUnknown):
+        replay()
+    with pytest.raises(errors.Unavailable):
+        store.execute(command)
 
 
 @pytest.mark.long
