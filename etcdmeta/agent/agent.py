@@ -585,6 +585,7 @@ class Agent:
             self._node_identity,
             tokens=tokens,
             members_file=None if self._directory is None else self._directory.members_file,
+            cluster_id=0 if self._membership is None else self._membership.identity.cluster_id,
         )
         try:
             store = MetaStore(

@@ -94,7 +94,7 @@ class OtherEtcdCheck:
         }
         connect |= self._connect_agents(sorted(self._agents))
         try:
-            with closing(connect_etcd(self._config, self._sources.etcd)) as etcd:
+            with closing(connect_etcd(self._config, self._sources.etcd, self._cluster_id)) as etcd:
                 found = compare_etcds(etcd, self._keyspace, connect, timeout=self._times.attempt)
         except EtcdMetaError as error:
             log.debug("cannot compare %s with the etcd that was used before: %s", self._sources, error.message)

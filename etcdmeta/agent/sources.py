@@ -114,11 +114,11 @@ def connect_agents(
     return AgentStrategy(addresses, ca=ca, cert=cert, key=key, tokens=tokens, own_address=own_address, node=node)
 
 
-def connect_etcd(config: AgentConfig, endpoints: Sequence[str]) -> EtcdStrategy:
-    """Creates a connection to etcd. Raises `InvalidAddress`, `ConfigurationInvalid`."""
+def connect_etcd(config: AgentConfig, endpoints: Sequence[str], cluster_id: int = 0) -> EtcdStrategy:
+    """Creates a connection to etcd. ``cluster_id``: the node's. Raises `InvalidAddress`, `ConfigurationInvalid`."""
     from etcdmeta.consensus.etcd import EtcdStrategy  # noqa: PLC0415 - as above
 
-    return EtcdStrategy(
+    etcd = EtcdStrategy(
         ",".join(endpoints),
         user=config.user,
         password=config.password,
@@ -126,6 +126,8 @@ def connect_etcd(config: AgentConfig, endpoints: Sequence[str]) -> EtcdStrategy:
         cert=config.cert,
         key=config.key,
     )
+    etcd.look_for(Keyspace(config.cluster), cluster_id)
+    return etcd
 
 
 def follow_members(etcd: EtcdStrategy, path: Path | None) -> None:
@@ -166,16 +168,18 @@ def open_strategy(
     *,
     tokens: Sequence[str] = (),
     members_file: Path | None = None,
+    cluster_id: int = 0,
 ) -> Strategy:
     """Creates the strategy for an agent's store.
 
     ``other_agents``: returns the agents to follow while etcd is unreachable. ``own_address``,
     ``node``, ``tokens``: see `connect_agents`. ``members_file``: see `follow_members`.
+    ``cluster_id``: see `connect_etcd`.
     """
     if config.is_local:
         return LocalStrategy()
     if sources.etcd:
-        etcd = connect_etcd(config, sources.etcd)
+        etcd = connect_etcd(config, sources.etcd, cluster_id)
         if config.sync:
             follow_members(etcd, members_file)
         return FallbackStrategy(
@@ -201,7 +205,7 @@ def can_use_etcd(config: AgentConfig, endpoints: Sequence[str], cluster_id: int,
 
     Raises `AccessRefused` if etcd refuses the configured user, because delegating would hide that mistake.
     """
-    etcd, keyspace = connect_etcd(config, endpoints), Keyspace(config.cluster)
+    etcd, keyspace = connect_etcd(config, endpoints, cluster_id), Keyspace(config.cluster)
     try:
         result = etcd.read(keyspace.absolute(keys.CLUSTER), deadline=time.monotonic() + timeout)
     except (Unavailable, AccessRefused) as error:
@@ -318,6 +322,10 @@ class FallbackStrategy:
         return peer.status(name or endpoint, deadline=deadline)
 
     # --- operations that need etcd
+
+    def look_for(self, keyspace: Keyspace, cluster_id: int = 0) -> None:
+        if look_for := getattr(self._etcd, "look_for", None):
+            look_for(keyspace, cluster_id)
 
     def pace_sign_ins(self, count_competitors: Callable[[], int] | None) -> None:
         if pace := getattr(self._etcd, "pace_sign_ins", None):

@@ -11,6 +11,8 @@ from etcdmeta.errors import EtcdMetaError, NotEtcd, Unavailable
 from etcdmeta.model.health import format_seconds
 
 MAJORITY_RULE = "etcd has a leader only while a majority of its members run and reach each other"
+ONE_ETCD_RULE = "all endpoints must be members of one etcd, or only one of their etcds may have the cluster"
+STRAY_RULE = "if the endpoints lead to several etcds, only the one with the cluster is used"
 PEERS_ENDPOINT = "peers"
 """The endpoint of an agent's `FallbackStrategy` that represents all other agents. It is not an address."""
 NO_MAJORITY = "etcd has no majority"
@@ -49,6 +51,8 @@ def describe_failure(endpoint: str, error: EtcdMetaError) -> str:
 
 def describe_unreachable(server: str, endpoints: Sequence[str], problem: EtcdMetaError | None) -> str:
     """``cannot reach etcd: db-1:2379 refused the connection``. The endpoints are listed if the problem names none."""
+    if problem is not None and problem.rule == ONE_ETCD_RULE:
+        return problem.message
     addresses = [endpoint for endpoint in endpoints if endpoint != PEERS_ENDPOINT]
     cause = f": {problem.message}" if problem else ""
     if any(_mentions(cause, address) for address in addresses):
@@ -77,6 +81,8 @@ def combine_failures(failures: Mapping[str, EtcdMetaError], server: str, remedy:
     errors = list(failures.values())
     if len(errors) == 1:
         return errors[0]
+    if tie := next((error for error in errors if error.rule == ONE_ETCD_RULE), None):
+        return tie  # It describes all endpoints.
     explained = [error for error in errors if error.rule]
     cause = next((error for error in explained if error.rule != MAJORITY_RULE), (explained or errors)[0])
     if explained or all(error.remedy == cause.remedy for error in errors):

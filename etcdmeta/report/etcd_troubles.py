@@ -7,9 +7,10 @@ members.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 
 from etcdmeta.errors import ClusterDestroyed, ClusterRestored, EtcdMetaError, NotInitialised, Unavailable
-from etcdmeta.model.outages import MAJORITY_RULE, Silence, describe_failure, silence_of
+from etcdmeta.model.outages import MAJORITY_RULE, ONE_ETCD_RULE, STRAY_RULE, Silence, describe_failure, silence_of
 from etcdmeta.report.advice import AFTER_RESTORE, CHECK_ETCD, Advice
 from etcdmeta.report.cluster_health import ClusterHealth
 from etcdmeta.report.etcd_alarms import find_alarm_troubles
@@ -20,6 +21,7 @@ from etcdmeta.report.verdicts import Trouble
 MAX_REVISION_LAG = 5_000
 """A member that is more revisions behind than this is lagging. Smaller differences arise because members are not asked
 at exactly the same time."""
+_OUTAGES = frozenset({Kind.NO_ENDPOINT, Kind.NO_MAJORITY, Kind.CACHE_FAILS, Kind.NOT_CURRENT})
 _REGAIN_MAJORITY = (
     Advice(remark="More than half of etcd's members must run and reach each other."),
     Advice("etcdmeta help recovery", "if most members are lost for good"),
@@ -28,6 +30,10 @@ _REPLACE_REMOVED_MEMBERS = (
     Advice(remark="Never start a member with its old data after --force-new-cluster has removed it."),
     Advice("etcdmeta help recovery", "says how to add new members"),
 )
+_STOP_STRAY = (
+    Advice(remark="Stop the etcd that is not the cluster's, or remove it from the endpoints."),
+    Advice("etcdmeta help recovery", "says how to make it a member again"),
+)
 
 
 # --- The endpoints
@@ -35,8 +41,13 @@ _REPLACE_REMOVED_MEMBERS = (
 
 def find_etcd_troubles(found: ClusterHealth, quota: int = 0, *, any_version: bool = False) -> list[Trouble]:
     """Those of the endpoints share their steps, because one cause has many signs. See `find_member_troubles`."""
+    if tie := next((error for error in found.problems.values() if error.rule == ONE_ETCD_RULE), None):
+        return [Trouble.of(Kind.CACHE_FAILS, tie.message, steps=_STOP_STRAY)]
+    strays = {endpoint: error for endpoint, error in found.problems.items() if error.rule == STRAY_RULE}
+    found = replace(found, members={name: answer for name, answer in found.members.items() if name not in strays})
     steps = _advise_on_endpoints(found)
     return [
+        *(Trouble.of(Kind.MEMBER_OUT_OF_STEP, error.message, steps=_STOP_STRAY) for error in strays.values()),
         *(Trouble.of(kind, words, steps=steps) for kind, words in _judge_endpoints(found) if found.members),
         *find_alarm_troubles(found.alarms),
         *find_member_troubles(found, quota, any_version=any_version),
@@ -120,7 +131,7 @@ def find_cache_trouble(problem: str, error: EtcdMetaError | None) -> Trouble:
 
 def join_troubles(of_etcd: Sequence[Trouble], of_cluster: Iterable[Trouble]) -> list[Trouble]:
     """Returns both lists as one. It omits the cache's trouble if that repeats an outage that the endpoints show."""
-    explained = {trouble.kind for trouble in of_etcd} & {Kind.NO_ENDPOINT, Kind.NO_MAJORITY, Kind.NOT_CURRENT}
+    explained = {trouble.kind for trouble in of_etcd} & _OUTAGES
     if explained - {Kind.NOT_CURRENT}:
         explained |= {Kind.NO_MAJORITY, Kind.NOT_CURRENT}
     return [*of_etcd, *(trouble for trouble in of_cluster if trouble.kind not in explained)]

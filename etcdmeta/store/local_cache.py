@@ -155,6 +155,7 @@ class LocalCache:
         self._generation_reads = SharedRead(self._read_generation)
         self.waiters = RevisionWaiters(self.report_late_watch)
         self.listeners = ChangeListeners(keyspace.prefix, self.supervisor)
+        self._name_cluster()
         if self._snapshot is not None:
             self.waiters.notify(self._snapshot.revision)
             self.listeners.notify(self._snapshot, ())
@@ -588,6 +589,8 @@ class LocalCache:
             if self._saver is not None:
                 self._saver.save_whole_soon()
         self._snapshot = snapshot
+        if before is None or before.tables.cluster is not snapshot.tables.cluster:
+            self._name_cluster()
         if self._saver is not None:
             self._saver.on_published(snapshot, action.changes)
         try:
@@ -595,6 +598,12 @@ class LocalCache:
         finally:
             # Last, because the threads that this wakes need the GIL, which this thread holds until it has finished.
             self.waiters.notify(snapshot.revision)
+
+    def _name_cluster(self) -> None:
+        """Tell a connection to etcd which cluster is ours, in case its endpoints lead to several etcds."""
+        if look_for := getattr(self._strategy, "look_for", None):
+            snapshot = self.snapshot_before_restore() or self._snapshot
+            look_for(self._keyspace, snapshot.cluster.cluster_id if snapshot and snapshot.cluster else 0)
 
     # --- The threads.
 

@@ -169,7 +169,7 @@ class MetaStore(CommandMethods, RecordMethods):
         follower = FollowerConfig(reconnect_delay=reconnect_delay)
         tokens = () if token_file is None else (read_token(token_file),)
         strategy = open_strategy(
-            endpoints, user=user, password=password, cacert=cacert, cert=cert, key=key, tokens=tokens, sync=sync
+            endpoints, user=user, password=password, cacert=cacert, cert=cert, key=key, tokens=tokens
         )
         try:
             store = cls(
@@ -186,6 +186,9 @@ class MetaStore(CommandMethods, RecordMethods):
             raise
         store.internal.tokens = tokens
         try:
+            # Not earlier, because the store tells the connection which cluster it has to find.
+            if sync and (follow_members := getattr(strategy, "follow_members", None)):
+                follow_members()
             if wait:
                 store._wait_usable(timeout)
         except BaseException:
@@ -681,7 +684,6 @@ def open_strategy(
     cert: str | None = None,
     key: str | None = None,
     tokens: tuple[str, ...] = (),
-    sync: bool = True,
 ) -> Strategy:
     """Connect to etcd, to agents, or to a new cluster in this process. For the arguments see `MetaStore.open`.
 
@@ -705,10 +707,7 @@ def open_strategy(
         return AgentStrategy(text, ca=cacert, cert=cert, key=key, tokens=tokens)
     from etcdmeta.consensus.etcd import EtcdStrategy  # noqa: PLC0415 - as above
 
-    etcd = EtcdStrategy(text, user=user, password=password, ca=cacert, cert=cert, key=key)
-    if sync:
-        etcd.follow_members()
-    return etcd
+    return EtcdStrategy(text, user=user, password=password, ca=cacert, cert=cert, key=key)
 
 
 def open_committer(strategy: Strategy, keyspace: Keyspace, cache: LocalCache, clock: Clock) -> Committer:

@@ -364,7 +364,7 @@ def main() -> None:
     is_newcomer = settings["name"].startswith("newcomer")
     expected = input() if is_newcomer else ""
     login = {"user": USER, "password": PASSWORD} if settings["signs_in"] else {}
-    strategy = open_strategy(settings["endpoints"], **login, sync=False)  # nothing may bypass the proxies
+    strategy = open_strategy(settings["endpoints"], **login)  # It follows no member list, so it uses only the proxies.
     slow = replace(QUICK, max_switch_delay=8.0, backoff_base=8.0, reconnect_delay=8.0, backoff_max=8.0)
     follower = slow if settings["slow"] else QUICK
     with MetaStore(strategy, cluster=settings["cluster"], timeout=TIMEOUT, follower=follower) as store:

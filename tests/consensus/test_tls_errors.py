@@ -130,7 +130,7 @@ def test_a_single_transaction_names_the_fault_and_is_not_ambiguous(name, address
             strategy.transact(Transaction((), ()), deadline=time.monotonic() + TIMEOUT)
         return str(raised.value)
 
-    with closing(open_strategy(endpoint, sync=False, **paths)) as strategy:
+    with closing(open_strategy(endpoint, **paths)) as strategy:
         require_words(CASES[name], transact)
 
 

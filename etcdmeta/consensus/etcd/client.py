@@ -22,6 +22,8 @@ from etcdmeta.records.transaction import CompareTarget, Delete, Put, ReadResult,
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
+    from etcdmeta.records.keys import Keyspace
+
 
 # --- Converting transactions and results to and from etcd's messages
 
@@ -152,6 +154,13 @@ class EtcdStrategy(Strategy):
         self._transport = EtcdTransport(self._given, self.tls, user, password)
         self._sync: MemberSync | None = None
         self.supervisor = self._transport.supervisor
+
+    def look_for(self, keyspace: Keyspace, cluster_id: int = 0) -> None:
+        """Names the cluster whose etcd is used if the endpoints lead to several. Without it, they must all agree.
+
+        ``cluster_id``: that of the cluster record, if the caller knows it. A call without it keeps the last one.
+        """
+        self._transport.guard.look_for(keyspace, cluster_id)
 
     def follow_members(
         self,
@@ -311,6 +320,7 @@ class EtcdStrategy(Strategy):
     def close(self) -> None:
         """Ends all calls and watches, and their threads. May be called repeatedly."""
         self._transport.close()
+        self._transport.guard.join()
         self._transport.watchdog.join()
         self._transport.tokens.join()
         if self._sync is not None:

@@ -126,11 +126,9 @@ class MemberTracker:
 
     def _choose_list(self, answers: Mapping[Endpoint, MemberList]) -> MemberList | None:
         """The list to follow. Only an endpoint in use can report a new cluster id, as after a restore of etcd."""
-        in_use = [endpoint for endpoint in answers if endpoint in self.endpoints]
-        given = [endpoint for endpoint in in_use if endpoint in self._given]
-        same_cluster = [endpoint for endpoint, answer in answers.items() if answer.cluster_id == self.cluster_id]
-        best_first = (*(endpoint for endpoint in given if endpoint in same_cluster), *given, *same_cluster, *in_use)
-        return answers[best_first[0]] if best_first else None
+        in_use = (answer for endpoint, answer in answers.items() if endpoint in self.endpoints)
+        same_cluster = (answer for answer in answers.values() if answer.cluster_id == self.cluster_id)
+        return next(in_use, None) or next(same_cluster, None)
 
     def _candidates(self, current: MemberList, reached: Mapping[Endpoint, int]) -> Iterator[tuple[int, Endpoint]]:
         """The advertised addresses that may be contacted, with the ids of their members.
@@ -219,8 +217,16 @@ class MemberSync:
             self._record_failure(endpoint, error)
         else:
             self._failing.discard(endpoint)
-            return answer if answer.cluster_id else None  # etcd's gRPC proxy lists only itself, without any id
+            return answer if self._may_follow(name, answer) else None
         return None
+
+    def _may_follow(self, endpoint: str, answer: MemberList) -> bool:
+        if not answer.cluster_id:  # etcd's gRPC proxy lists only itself, without any id
+            return False
+        if self._tracker.cluster_id in (0, answer.cluster_id) or endpoint not in self._transport.endpoints:
+            return True
+        # A stray that answers during an outage would replace the endpoints at which our etcd returns.
+        return self._transport.guard.look_for_cluster(endpoint) is True
 
     def _record_failure(self, endpoint: Endpoint, error: Exception) -> None:
         self._transport.check_usable()

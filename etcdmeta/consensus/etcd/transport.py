@@ -12,27 +12,29 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
+from etcdmeta.consensus.base import Ambiguous, Compacted, FutureRevision
 from etcdmeta.consensus.channels import RECENT_ANSWER_SECONDS, ClientTls, Endpoint, code_and_message, drop_traceback
 from etcdmeta.consensus.etcd import errors
+from etcdmeta.consensus.etcd.guard import EtcdGuard
 from etcdmeta.consensus.etcd.http_status import read_http_status
 from etcdmeta.consensus.etcd.messages import rpc
 from etcdmeta.consensus.etcd.tokens import HAS_LEADER, PROBE_REQUEST, SUSPICIOUS_SILENCE, TokenKeeper
-from etcdmeta.consensus.etcd.watchdog import MemberWatchdog
+from etcdmeta.consensus.etcd.watchdog import SERVED_CODES, MemberWatchdog
 from etcdmeta.consensus.grpc_threads import starting_call
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.consensus.transport import Metadata, ServerChannel, Transport
-from etcdmeta.errors import PermissionDenied, Unavailable
+from etcdmeta.errors import AccessRefused, EtcdMetaError, Fenced, PermissionDenied, Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from etcdmeta.consensus.base import MemberStatus
 
 log = logging.getLogger("etcdmeta.follower")
 
-_METHODS_WITHOUT_LEADER = frozenset({"txn", "status"})
+_METHODS_WITHOUT_LEADER = frozenset({"txn", "status", "local_range"})
 """Methods that are sent without `HAS_LEADER`. A transaction may wait for an election, and a member can report its
-status without a leader."""
+status and its own data without a leader."""
 _METHODS_ABOUT_ONE_MEMBER = frozenset({"status", "alarm"})
 """These examine a member, so no other one could answer instead. They are sent with the present token, because a new
 sign-in needs a majority."""
@@ -41,6 +43,9 @@ SLOW_CALL_TIMEOUT = 5.0
 TOKEN_RENEWALS = 3
 """For one request. The next token may come from another thread and member, and a member refuses a token until it has
 applied the sign-in (etcd's issue 18437)."""
+_REFUSALS_OF_ONE_ETCD = (AccessRefused, Compacted, Fenced, FutureRevision)
+"""Another etcd could answer otherwise. An error has no header that would show which etcd has sent it."""
+_ANY_WATCH = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"\0"))
 
 
 class EtcdTransport(Transport):
@@ -57,6 +62,7 @@ class EtcdTransport(Transport):
     def __init__(self, endpoints: Sequence[Endpoint], tls: ClientTls, user: str | None, password: str | None) -> None:
         super().__init__({str(endpoint): endpoint for endpoint in endpoints}, tls)
         self._user = user
+        self.guard = EtcdGuard(self)
         self.watchdog = MemberWatchdog(self)
         self.tokens = TokenKeeper(self, self.watchdog, user, password)
 
@@ -70,9 +76,10 @@ class EtcdTransport(Transport):
         return bool(self._user)
 
     def make_stub(self, channel: Any) -> Any:
-        lease = rpc.LeaseStub(channel)
+        lease, read, watch = rpc.LeaseStub(channel), rpc.KVStub(channel).Range, rpc.WatchStub(channel).Watch
         return SimpleNamespace(
-            range=rpc.KVStub(channel).Range,
+            range=read,
+            local_range=read,
             range_stream=channel.unary_stream(
                 "/etcdserverpb.KV/RangeStream", rpc.RangeRequest.SerializeToString, rpc.RangeStreamResponse.FromString
             ),
@@ -85,10 +92,13 @@ class EtcdTransport(Transport):
             status=rpc.MaintenanceStub(channel).Status,
             alarm=rpc.MaintenanceStub(channel).Alarm,
             member_list=rpc.ClusterStub(channel).MemberList,
-            watch=partial(_open_stream, rpc.WatchStub(channel).Watch),
+            watch=partial(_open_stream, watch),
+            identify=partial(_first_response, watch),
         )
 
     def metadata(self, method: str, endpoint: str) -> Metadata:  # noqa: ARG002 - the same for all members
+        if method == "identify":
+            return ()
         token = (("token", self.tokens.token),) if self.tokens.token else ()
         return token if method in _METHODS_WITHOUT_LEADER else (*token, HAS_LEADER)
 
@@ -97,16 +107,45 @@ class EtcdTransport(Transport):
 
     def call(self, endpoint: str, method: str, request: Any, deadline: float, *, repeatable: bool = True) -> Any:
         if method in _METHODS_ABOUT_ONE_MEMBER:
-            return self._examine(endpoint, method, request, deadline)
+            return self._examine(self.start_call, endpoint, method, request, deadline)
         self.check_usable()
-        with self.watchdog.observing(endpoint):
-            return super().call(endpoint, method, request, deadline, repeatable=repeatable)
+        self.check_etcd(endpoint, deadline)  # The watchdog must not take the wait for the member's silence.
+        try:
+            with self.watchdog.observing(endpoint):
+                return super().call(endpoint, method, request, deadline, repeatable=repeatable)
+        except _REFUSALS_OF_ONE_ETCD:
+            if len(self.endpoints) > 1:
+                self.check_etcd(endpoint, deadline, self.read_etcd_id(endpoint, deadline))
+            raise
+
+    def check_etcd(self, endpoint: str, deadline: float, etcd_id: int | None = None) -> None:
+        """Raises `Unavailable` for another etcd than ours. ``etcd_id``: from a response; None before a request."""
+        try:
+            if etcd_id is None:
+                self.guard.check_endpoint(endpoint, deadline)
+            else:
+                self.guard.check_response(endpoint, etcd_id, deadline)
+        except Unavailable:
+            self.picker.mark_failed(endpoint, time.monotonic())
+            raise
+
+    def read_etcd_id(self, endpoint: str, deadline: float) -> int:
+        """Opens a watch, because etcd answers that with a header even without a leader and without a token."""
+        response = self._examine(super().start_call, endpoint, "identify", _ANY_WATCH, deadline)
+        if not response.header.cluster_id:  # etcd's gRPC proxy has answered itself
+            response = self.read_locally(endpoint, self.guard.cluster_key or PROBE_REQUEST.key, deadline)
+        return int(response.header.cluster_id)
+
+    def read_locally(self, endpoint: str, key: bytes, deadline: float) -> Any:
+        """What the member itself has, whichever etcd it belongs to."""
+        request = rpc.RangeRequest(key=key, serializable=True)
+        return self._examine(self._send_with_token, endpoint, "local_range", request, deadline)
 
     @uninterrupted
-    def _examine(self, endpoint: str, method: str, request: Any, deadline: float) -> Any:
+    def _examine(self, send: Callable[..., Any], endpoint: str, method: str, request: Any, deadline: float) -> Any:
         """An answer does not make the member the one that gets the next transaction, because it may have no leader."""
         try:
-            return self.start_call(endpoint, method, request, deadline)
+            return send(endpoint, method, request, deadline)
         except grpc.RpcError as error:
             drop_traceback(error)
             exception = self.explain_failure(error, endpoint, repeatable=True, deadline=deadline)
@@ -128,7 +167,24 @@ class EtcdTransport(Transport):
         with starting_call(channel.channel):
             return channel.stub.range.future(PROBE_REQUEST, metadata=(HAS_LEADER,), wait_for_ready=True)
 
+    def has_served(self, endpoint: str, probe: Any) -> bool:
+        """Whether a finished probe shows that the member has a majority, and belongs to our etcd."""
+        etcd_id = probe.result().header.cluster_id if probe.code() is grpc.StatusCode.OK else 0
+        return probe.code() in SERVED_CODES and self.guard.choice.find_refusal(endpoint, etcd_id) is None
+
     def start_call(self, endpoint: str, method: str, request: Any, deadline: float) -> Any:
+        """Only for unary methods. Returns only responses of our etcd."""
+        self.check_etcd(endpoint, deadline)
+        response = self._send_with_token(endpoint, method, request, deadline)
+        try:
+            self.check_etcd(endpoint, deadline, response.header.cluster_id)
+        except EtcdMetaError as error:
+            if method == "txn":  # That etcd may yet turn out to be ours.
+                raise Ambiguous(error.message) from error
+            raise
+        return response
+
+    def _send_with_token(self, endpoint: str, method: str, request: Any, deadline: float) -> Any:
         """Repeats a request if etcd refused the token.
 
         Such a request had no effect, because etcd checks the token before it proposes a change, and again before it
@@ -156,7 +212,7 @@ class EtcdTransport(Transport):
         Members before etcd 3.7 and etcd's gRPC proxy send nothing. The caller reads the rest with ``range``, and learns
         of a lasting error there.
         """
-        call = self.start_call(endpoint, "range_stream", request, deadline)
+        call = self._send_with_token(endpoint, "range_stream", request, deadline)
 
         @uninterrupted
         def receive() -> Any:
@@ -166,6 +222,7 @@ class EtcdTransport(Transport):
 
         try:
             while (chunk := receive()) is not None:
+                self.check_etcd(endpoint, deadline, chunk.range_response.header.cluster_id)
                 if chunk.range_response.kvs:
                     yield chunk.range_response.kvs
         except grpc.RpcError as error:
@@ -187,9 +244,11 @@ class EtcdTransport(Transport):
         if recently_reached is not None:
             return recently_reached
 
+        request = rpc.RangeRequest(key=self.guard.cluster_key or PROBE_REQUEST.key, count_only=True)
+
         def probe(endpoint: str, until: float) -> str:
             with suppress(PermissionDenied):  # the user may not read this key, but the member answered with a quorum
-                self.call(endpoint, "range", PROBE_REQUEST, until)
+                self.call(endpoint, "range", request, until)
             return endpoint
 
         ready: str = self.try_each(probe, deadline, small=True, wait_for_connection=False)

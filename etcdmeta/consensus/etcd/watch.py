@@ -9,6 +9,7 @@ test with hundreds of refused streams one reader never got the error, and cancel
 
 from __future__ import annotations
 
+import math
 import time
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
@@ -42,6 +43,7 @@ class EtcdWatchStream(GrpcWatchStream):
         self._request = rpc.WatchRequest(create_request=request)
 
     def _responses(self) -> Iterator[RawWatchResponse]:
+        self._etcd.check_etcd(self.endpoint, math.inf)
         with closing(self._responses_with_token()) as responses:
             with self._etcd.watchdog.observing(self.endpoint):  # after the first response, silence is normal
                 first = next(responses, None)
@@ -73,6 +75,7 @@ class EtcdWatchStream(GrpcWatchStream):
             with closing(self._messages()) as messages:
                 for response in messages:
                     is_answering = True
+                    self._etcd.check_etcd(self.endpoint, math.inf, response.header.cluster_id)
                     if response.canceled and not response.compact_revision:
                         raise errors.cancelled_watch_error(response.cancel_reason, self.endpoint)
                     yield response

@@ -64,6 +64,9 @@ class Members(Protocol):
     def start_probe(self, channel: ServerChannel) -> Any:
         """Starts a linearizable read that waits for a connection, and returns gRPC's future."""
 
+    def has_served(self, endpoint: str, probe: Any) -> bool:
+        """Judges a future of `start_probe` that is done."""
+
     def give_up(self, endpoint: str, *, instead: str) -> None:
         """Ends all calls and watches at a member, and prefers another one."""
 
@@ -180,21 +183,21 @@ class MemberWatchdog:
 
     def _compare(self) -> tuple[str | None, set[str]]:
         """The first member that serves a read, or None; and the members that have not answered it."""
-        answers: SimpleQueue[tuple[str, grpc.StatusCode]] = make_queue()
+        answers: SimpleQueue[tuple[str, Any]] = make_queue()
         probes = self._start_probes(answers)
         serving, silent = None, set(probes)
         deadline = time.monotonic() + FIRST_ANSWER_SECONDS
         with suppress(Empty):
             while silent:
-                endpoint, code = answers.get(timeout=max(0.0, deadline - time.monotonic()))
+                endpoint, done = answers.get(timeout=max(0.0, deadline - time.monotonic()))
                 silent.remove(endpoint)
-                if serving is None and code in SERVED_CODES:
+                if serving is None and self._members.has_served(endpoint, done):
                     serving, deadline = endpoint, time.monotonic() + GRACE_SECONDS
         for probe in probes.values():
             probe.cancel()
         return serving, silent
 
-    def _start_probes(self, answers: SimpleQueue[tuple[str, grpc.StatusCode]]) -> dict[str, Any]:
+    def _start_probes(self, answers: SimpleQueue[tuple[str, Any]]) -> dict[str, Any]:
         probes = {}
         for endpoint in self._members.endpoints:
             try:
@@ -204,7 +207,7 @@ class MemberWatchdog:
                 log.debug("cannot check whether etcd at %s answers: %s", endpoint, error.message)
                 continue
             probes[endpoint] = probe = self._members.start_probe(self._channels[endpoint])
-            probe.add_done_callback(lambda done, endpoint=endpoint: answers.put((endpoint, done.code())))
+            probe.add_done_callback(lambda done, endpoint=endpoint: answers.put((endpoint, done)))
         return probes
 
     def _close_channels(self) -> None:
