@@ -34,6 +34,7 @@ CASES: dict[str, tuple[str, list[Network], str]] = {
     "one endpoint for each member": ("t:1", [etcd(AB) | etcd(AB, {"t:1": 1})], "t:1,b:1"),
     "another cluster at a URL": ("a:1", [etcd(AB) | etcd({2: "b:1"}, cluster_id=8)], "a:1"),
     "another cluster at an old address": ("a:1", [etcd(AB), etcd(BC), etcd({1: "a:1"}, cluster_id=8)], "b:1,c:1"),
+    "answers of two clusters": ("a:1,b:1", [etcd(AB) | etcd({3: "a:1"}, cluster_id=8)], "a:1,b:1"),
     "name moves to a new member": ("a:1", [etcd(AB), etcd(BC), etcd(BC, {"a:1": 3})], "a:1,b:1,c:1"),
     "restored with a new id": ("a:1", [etcd(AB), etcd({4: "a:1", 5: "d:1"}, cluster_id=8)], "a:1,d:1"),
     "cluster on this machine": (

@@ -6,15 +6,25 @@ An etcd is known by the cluster id in the headers of its responses.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum
 from functools import cache
 
 from etcdmeta.errors import AccessRefused, EtcdMetaError, Unavailable
 from etcdmeta.model.outages import ONE_ETCD_RULE, STRAY_RULE
 
-Finding = bool | EtcdMetaError
-"""Whether an etcd has our cluster, or why it has not said so."""
+
+class Content(Enum):
+    """What an etcd has under our cluster's name. The values are used in messages."""
+
+    OURS = "has a cluster of this name"
+    """Each cluster counts while the process does not know the id of its own."""
+    OTHER = "has another cluster of this name"
+    NOTHING = "does not have the cluster"
+
+
+Finding = Content | EtcdMetaError
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +51,21 @@ class Choice:
             f"{endpoint} belongs to another etcd (id {etcd_id:x}, and not {self.etcd_id:x})",
             value=endpoint,
             rule=STRAY_RULE,
-            remedy=f"stop the etcd at {endpoint}; to make it a member again, follow `etcdmeta help recovery`",
+            remedy="stop that etcd, and follow `etcdmeta help recovery`",
+        )
+
+    def find_founding_refusal(self, endpoints: Sequence[str]) -> Unavailable | None:
+        """The error for a tie, and if only few endpoints answer. They cannot show that they are the right etcd."""
+        if self.tie:
+            return self.find_refusal(next(iter(self.ids)))
+        silent = [endpoint for endpoint in endpoints if endpoint not in self.ids]
+        if not len(endpoints) / 2 < len(silent) < len(endpoints):
+            return None
+        return Unavailable(
+            f"no new cluster is created while {', '.join(silent)} do not answer, because they may have the cluster",
+            value=",".join(silent),
+            rule="a member that has lost its data can answer as an empty etcd of its own",
+            remedy="start these members; if they are gone for good, remove them from the endpoints",
         )
 
 
@@ -55,25 +79,27 @@ def choose_etcd(
 
     @cache
     def find(etcd_id: int) -> Finding:
-        # A member that lags may lack the record, so only all of them can say no.
-        findings = []
-        for endpoint in members[etcd_id]:
-            findings.append(look(endpoint))
-            if findings[-1] is True:
-                return True
-        return next(filter(None, findings), False)
+        finding: Finding = Content.NOTHING
+        for endpoint in members[etcd_id]:  # One member may lag, or fail.
+            if (answer := look(endpoint)) in (Content.OURS, Content.OTHER):
+                return answer
+            finding = answer if finding is Content.NOTHING else finding
+        return finding
 
     def may_have_cluster(etcd_id: int) -> bool:
-        return bool(find(etcd_id)) and not isinstance(find(etcd_id), AccessRefused)
+        return find(etcd_id) not in (Content.OTHER, Content.NOTHING) and not isinstance(find(etcd_id), AccessRefused)
+
+    def is_stray(etcd_id: int) -> bool:
+        """Otherwise it may have replaced our etcd, which only its followers can notice."""
+        return find(etcd_id) is not Content.OURS if etcd_id in last.rejected else find(etcd_id) is Content.OTHER
 
     def follow(etcd_id: int) -> Choice:
         return Choice(etcd_id, ids, (last.rejected | members.keys()) - {etcd_id})
 
-    if last.etcd_id not in members and not is_complete:
-        # An outage of our etcd must not hand the cluster to a stray. Without this, its nodes would lose their leases.
-        is_outage = all(etcd_id in last.rejected and find(etcd_id) is not True for etcd_id in members)
-        if is_outage:
-            return Choice(last.etcd_id, ids, last.rejected)
+    if last.etcd_id and last.etcd_id not in members and not is_complete and all(map(is_stray, members)):
+        return Choice(last.etcd_id, ids, last.rejected)  # Our etcd has an outage.
+    if not members:
+        return Choice()
     if len(members) == 1:
         return follow(*members)
     if last.etcd_id in members and may_have_cluster(last.etcd_id):
@@ -88,6 +114,4 @@ def choose_etcd(
 
 
 def _describe(finding: Finding) -> str:
-    if isinstance(finding, EtcdMetaError):
-        return f"cannot be read ({finding.message})"
-    return "has a cluster of this name" if finding else "does not have the cluster"
+    return finding.value if isinstance(finding, Content) else f"cannot be read ({finding.message})"

@@ -11,13 +11,13 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Protocol
 
-from etcdmeta.consensus.etcd.choice import Choice, Finding, choose_etcd
+from etcdmeta.consensus.etcd.choice import Choice, Content, Finding, choose_etcd
 from etcdmeta.consensus.etcd.watchdog import GRACE_SECONDS
 from etcdmeta.consensus.grpc_threads import make_thread_error
 from etcdmeta.consensus.interrupts import uninterrupted
@@ -60,6 +60,7 @@ class EtcdGuard:
         self.cluster_key = b""
         """The key of our cluster's record. Empty if the connection serves no cluster."""
         self._cluster_id = 0
+        self._saved: Mapping[str, int] = {}
         self._members = members
         self._has_surveyed = len(members.endpoints) == 1
         self._next_survey_at = math.inf
@@ -77,10 +78,14 @@ class EtcdGuard:
         self.cluster_key = keyspace.absolute(keys.CLUSTER)
         self._cluster_id = cluster_id or self._cluster_id
 
+    def recall(self, etcd_id: int, endpoints: Sequence[str]) -> None:
+        """An earlier process has used this etcd at these endpoints. To be called before the first request."""
+        self._saved, self._has_surveyed = dict.fromkeys(endpoints, etcd_id), False
+
     def check_endpoint(self, endpoint: str, deadline: float) -> None:
         """To be called before a request is sent. Raises `Unavailable` if it must not be."""
         if not self._has_surveyed:
-            self._wait_for_survey(endpoint, deadline, may_have_begun=True)
+            self._wait_for_survey(deadline, may_have_begun=True)
         elif time.monotonic() >= self._next_survey_at:
             with suppress(Unavailable):  # The call can do without the thread, and the next one tries again.
                 self._request_survey(may_have_begun=True)
@@ -96,9 +101,17 @@ class EtcdGuard:
             return
         with self._lock:
             self._unexpected[endpoint] = etcd_id
-        self._wait_for_survey(endpoint, deadline, may_have_begun=False)
+        self._wait_for_survey(deadline, may_have_begun=False)
         if refusal := self.choice.find_refusal(endpoint, etcd_id):
             raise refusal
+
+    def check_founding(self, deadline: float) -> None:
+        """Raises `Unavailable` if a new cluster could end up in a stray that has answered before the real members."""
+        endpoints = self._members.endpoints
+        if len(endpoints) > 1:
+            self._wait_for_survey(deadline, may_have_begun=False)
+            if refusal := self.choice.find_founding_refusal(endpoints):
+                raise refusal
 
     def look_for_cluster(self, endpoint: str) -> Finding:
         """Asks only this member, because an etcd without a majority must not lose its cluster to a stray."""
@@ -106,11 +119,14 @@ class EtcdGuard:
             return Unavailable("no cluster is named")
         try:
             kvs = self._members.read_locally(endpoint, self.cluster_key, time.monotonic() + SMALL_CALL_TIMEOUT).kvs
-            return any(self._cluster_id in (0, parse_message(pb.Cluster, kv.value).cluster_id) for kv in kvs)
+            if not kvs:
+                return Content.NOTHING
+            is_ours = self._cluster_id in (0, parse_message(pb.Cluster, kvs[0].value).cluster_id)
         except EtcdMetaError as error:
             return error.with_traceback(None)  # see `etcdmeta.consensus.channels.drop_traceback`
         except ValueError:  # The follower reports a record that cannot be decoded.
-            return True
+            return Content.OURS
+        return Content.OURS if is_ours else Content.OTHER
 
     @uninterrupted
     def join(self) -> None:
@@ -120,12 +136,13 @@ class EtcdGuard:
             threads.join()
 
     @uninterrupted
-    def _wait_for_survey(self, endpoint: str, deadline: float, *, may_have_begun: bool) -> None:
+    def _wait_for_survey(self, deadline: float, *, may_have_begun: bool) -> None:
         survey = self._request_survey(may_have_begun=may_have_begun)
         wait([survey], max(0.0, min(deadline - time.monotonic(), threading.TIMEOUT_MAX)))
         self._members.check_usable()
         if not survey.done():
-            raise timed_out(f"{', '.join(self._members.endpoints)} did not all answer in time", endpoint)
+            endpoints = ", ".join(self._members.endpoints)
+            raise timed_out(f"not all of {endpoints} have answered in time", endpoints)
         survey.result()
 
     @uninterrupted
@@ -171,7 +188,16 @@ class EtcdGuard:
             ids = self._read_ids(trusted, ids)
         ids = {endpoint: ids[endpoint] for endpoint in endpoints if endpoint in ids}
         is_complete, has_seen_cluster = len(ids) == len(endpoints), bool(self._cluster_id)
+        ids |= self._find_saved_etcd(ids)
         return choose_etcd(last, ids, self.look_for_cluster, is_complete=is_complete, has_seen_cluster=has_seen_cluster)
+
+    def _find_saved_etcd(self, ids: Mapping[str, int]) -> dict[str, int]:
+        """Its members count only if the endpoints lead to another etcd, to which the cluster has not been moved."""
+        is_missing = ids and self._saved and set(ids.values()).isdisjoint(self._saved.values())
+        if not is_missing or Content.OURS in map(self.look_for_cluster, ids):
+            return {}
+        answers = self._read_ids(self._saved.keys() - set(self._members.endpoints), {})
+        return {endpoint: etcd_id for endpoint, etcd_id in answers.items() if etcd_id == self._saved[endpoint]}
 
     def _read_ids(self, endpoints: Iterable[str], known: Mapping[str, int]) -> dict[str, int]:
         """Returns ``known`` with the answers. A frozen member delays them only briefly if most others answer."""

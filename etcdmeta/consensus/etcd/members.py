@@ -20,6 +20,7 @@ from typing import Any
 import grpc
 
 from etcdmeta.consensus.channels import Endpoint, parse_endpoints, reachable_url
+from etcdmeta.consensus.etcd.choice import Content
 from etcdmeta.consensus.etcd.messages import rpc
 from etcdmeta.consensus.etcd.transport import EtcdTransport
 from etcdmeta.consensus.interrupts import uninterrupted
@@ -58,6 +59,7 @@ class MemberTracker:
 
     ``given``: the user's endpoints. ``saved``, ``cluster_id``: what an earlier process has learnt. Saved endpoints are
     used only after they have answered for that etcd cluster, and only if no given one answers for another.
+    A stray etcd gives no answer, because the transport refuses it.
     """
 
     def __init__(self, given: Sequence[Endpoint], saved: Sequence[Endpoint] = (), cluster_id: int = 0) -> None:
@@ -66,7 +68,7 @@ class MemberTracker:
         self.cluster_id = cluster_id
         """etcd's cluster id; 0 while it is unknown."""
         self._requires_tls = any(endpoint.tls for endpoint in given)
-        self._saved = [endpoint for endpoint in saved if endpoint.tls or not self._requires_tls]
+        self.saved = [endpoint for endpoint in saved if endpoint.tls or not self._requires_tls]
         self._last_answers: dict[Endpoint, MemberList] = {}
         self._settled: deque[Endpoint] = deque()
         """All known endpoints, if the last update has reached every member through them. Otherwise empty."""
@@ -90,7 +92,7 @@ class MemberTracker:
 
     def _ask_all(self, ask: _Ask) -> bool:
         # Given endpoints are asked even after their member has left, because a name may be moved to its successor.
-        known = dict.fromkeys((*self._given, *self.endpoints, *self._saved))
+        known = dict.fromkeys((*self._given, *self.endpoints, *self.saved))
         answers = {endpoint: answer for endpoint in known if (answer := ask(endpoint))}
         self._last_answers |= answers
         current = self._choose_list(answers)
@@ -101,7 +103,7 @@ class MemberTracker:
             return False
         reached = self._reach_new_members(ask, current, known, reached)
         self.endpoints = tuple(each for each in {**known, **reached} if each in reached or self._stays(each, current))
-        self.cluster_id, self._saved = current.cluster_id, []
+        self.cluster_id, self.saved = current.cluster_id, []
         if self._is_settled(current, known, reached):
             self._settled = deque(reached)
         return True
@@ -126,9 +128,11 @@ class MemberTracker:
 
     def _choose_list(self, answers: Mapping[Endpoint, MemberList]) -> MemberList | None:
         """The list to follow. Only an endpoint in use can report a new cluster id, as after a restore of etcd."""
-        in_use = (answer for endpoint, answer in answers.items() if endpoint in self.endpoints)
+        in_use = [answer for endpoint, answer in answers.items() if endpoint in self.endpoints]
+        if len({answer.cluster_id for answer in in_use}) > 1:  # The transport has just chosen another etcd.
+            return None
         same_cluster = (answer for answer in answers.values() if answer.cluster_id == self.cluster_id)
-        return next(in_use, None) or next(same_cluster, None)
+        return in_use[0] if in_use else next(same_cluster, None)
 
     def _candidates(self, current: MemberList, reached: Mapping[Endpoint, int]) -> Iterator[tuple[int, Endpoint]]:
         """The advertised addresses that may be contacted, with the ids of their members.
@@ -179,6 +183,10 @@ class MemberSync:
 
     @uninterrupted
     def start(self) -> None:
+        if saved := self._tracker.saved:
+            for endpoint in saved:
+                self._transport.add_address(str(endpoint), endpoint)
+            self._transport.guard.recall(self._tracker.cluster_id, [str(endpoint) for endpoint in saved])
         self._thread.start()
 
     def join(self) -> None:
@@ -226,7 +234,7 @@ class MemberSync:
         if self._tracker.cluster_id in (0, answer.cluster_id) or endpoint not in self._transport.endpoints:
             return True
         # A stray that answers during an outage would replace the endpoints at which our etcd returns.
-        return self._transport.guard.look_for_cluster(endpoint) is True
+        return self._transport.guard.look_for_cluster(endpoint) is Content.OURS
 
     def _record_failure(self, endpoint: Endpoint, error: Exception) -> None:
         self._transport.check_usable()

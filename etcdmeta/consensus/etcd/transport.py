@@ -138,6 +138,8 @@ class EtcdTransport(Transport):
 
     def read_locally(self, endpoint: str, key: bytes, deadline: float) -> Any:
         """What the member itself has, whichever etcd it belongs to."""
+        if self.guard.choice.ids.get(endpoint) != self.guard.choice.etcd_id:
+            self.tokens.doubt(self.tokens.token, [endpoint])  # It could wait for the index in another etcd's token.
         request = rpc.RangeRequest(key=key, serializable=True)
         return self._examine(self._send_with_token, endpoint, "local_range", request, deadline)
 

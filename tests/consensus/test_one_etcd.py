@@ -1,0 +1,215 @@
+"""A stray etcd appears at an endpoint, and leaves (F21). Proxies move the addresses between two real etcds."""
+
+import time
+from contextlib import ExitStack, closing
+
+import pytest
+
+from etcdmeta import MetaStore, errors
+from etcdmeta.backup.create import write_backup
+from etcdmeta.backup.restore import restore_backup
+from etcdmeta.consensus.base import Ambiguous
+from etcdmeta.consensus.etcd import EtcdStrategy, guard
+from etcdmeta.embedded import Cluster
+from etcdmeta.embedded.ports import PortLease
+from etcdmeta.records.keys import Keyspace
+from etcdmeta.records.transaction import Put, Transaction
+from etcdmeta.testing.proxy import Proxy
+from tests.store.worlds import TIMEOUT, new_deadline, wait_until
+
+
+@pytest.fixture(scope="module")
+def stray(etcd_binaries):
+    with Cluster(1, unsafe_no_fsync=True, binaries=etcd_binaries) as cluster:
+        yield cluster
+
+
+class Addresses:
+    """Three endpoints. Each leads to any etcd, or refuses connections."""
+
+    def __init__(self, ports, name):
+        self.endpoints = [f"127.0.0.1:{port}" for port in ports]
+        self.name = name
+        self.stores = ExitStack()
+        self._ports, self._targets, self._proxies = ports, [None] * 3, {}
+
+    def lead_to(self, *etcds):
+        moved = [index for index, etcd in enumerate(etcds) if etcd is not self._targets[index]]
+        for index in moved:
+            if index in self._proxies:
+                self._proxies.pop(index).close()
+        for index in moved:
+            if etcds[index] is not None:
+                self._proxies[index] = Proxy(etcds[index].endpoints[0], port=self._ports[index])
+        self._targets = etcds
+
+    def open(self, etcd=None, **options):
+        endpoints = self.endpoints if etcd is None else etcd.endpoints
+        return self.stores.enter_context(MetaStore.open(endpoints, cluster=self.name, timeout=TIMEOUT, **options))
+
+    def connect(self):
+        strategy = self.stores.enter_context(closing(EtcdStrategy(self.endpoints)))
+        strategy.look_for(Keyspace(self.name))
+        return strategy
+
+
+@pytest.fixture
+def site(etcd_prefix, monkeypatch):
+    monkeypatch.setattr(guard, "SURVEY_INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr(guard, "SMALL_CALL_TIMEOUT", TIMEOUT)  # A busy machine must not make a member seem silent.
+    monkeypatch.setattr(guard, "GRACE_SECONDS", TIMEOUT)
+    monkeypatch.setattr("etcdmeta.consensus.etcd.members.SYNC_INTERVAL_SECONDS", 0.1)
+    ports = PortLease("127.0.0.1", 3)
+    addresses = Addresses(ports.ports, etcd_prefix)
+    with addresses.stores:
+        yield addresses
+    addresses.lead_to(None, None, None)
+    ports.release()
+
+
+@pytest.fixture
+def ours(site, etcd_cluster):
+    site.open(etcd_cluster).init_cluster()
+    return etcd_cluster
+
+
+def outcome_of(call):
+    """What a call to one endpoint gives, once its channel has connected again."""
+    found = []
+
+    def is_connected():
+        try:
+            found.append(call())
+        except errors.Unavailable as error:
+            found.extend([error] if error.rule else [])
+        return found
+
+    wait_until(is_connected, "the endpoint answers")
+    return found[0]
+
+
+def problem_at(strategy, endpoint):
+    try:
+        strategy.status(endpoint, deadline=new_deadline())
+    except errors.Unavailable as error:
+        return error.message
+    return ""
+
+
+def wait_until_named(strategy, endpoint):
+    wait_until(lambda: f"{endpoint} belongs to another etcd" in problem_at(strategy, endpoint), "the stray is found")
+
+
+def keys_in(etcd, site):
+    return etcd.etcdctl("get", "--prefix", "--keys-only", f"/etcdmeta/{site.name}/").split()
+
+
+FIRST_CALLS = {
+    "read": lambda etcd, at: etcd.read(b"x", endpoint=at, deadline=new_deadline()),
+    "future revision": lambda etcd, at: etcd.read(b"x", revision=2**40, endpoint=at, deadline=new_deadline()),
+    "watch": lambda etcd, at: next(iter(etcd.watch(b"x", b"y", from_revision=1, endpoint=at))),
+    "status": lambda etcd, at: etcd.status(at, deadline=new_deadline()),
+}
+
+
+@pytest.mark.parametrize("call", FIRST_CALLS.values(), ids=FIRST_CALLS)
+def test_the_first_answer_of_a_stray_is_refused(site, ours, stray, call):
+    site.lead_to(ours, ours, ours)
+    strategy, first = site.connect(), site.endpoints[0]
+    strategy.read(b"x", deadline=new_deadline())
+    site.lead_to(stray, ours, ours)
+    assert f"{first} belongs to another etcd" in str(outcome_of(lambda: call(strategy, first)))
+
+
+@pytest.mark.usefixtures("sticky_member")
+def test_a_stray_acknowledges_no_transaction_and_ends_no_lease(site, ours, stray):
+    site.lead_to(ours, ours, ours)
+    writer, holder = site.connect(), site.connect()
+    lease = holder.grant_lease(60, deadline=new_deadline())
+    writer.read(b"x", deadline=new_deadline())
+    site.lead_to(stray, ours, ours)
+    for strategy in (writer, holder):  # This reconnects, and hides the answer from the guard.
+        outcome_of(lambda each=strategy: each._transport.read_etcd_id(site.endpoints[0], new_deadline()))
+        strategy._transport.record_answer(site.endpoints[0])
+    with pytest.raises(Ambiguous, match="another etcd"):
+        writer.transact(Transaction((), (Put(f"/{site.name}/x".encode(), b"v"),)), deadline=new_deadline())
+    assert holder.keep_alive(lease, deadline=new_deadline()) == 60
+
+
+def test_a_store_ignores_a_stray_even_during_an_outage_and_uses_the_endpoint_again(site, ours, stray):
+    site.lead_to(ours, ours, ours)
+    store, first = site.open(), site.endpoints[0]
+    site.lead_to(stray, ours, ours)
+    wait_until_named(store.strategy, first)
+    store.create_database("beside")
+
+    site.lead_to(stray, None, None)
+    choices = store.strategy._transport.guard
+    wait_until(lambda: choices.choice.ids.keys() == {first}, "only the stray answers")
+    with pytest.raises(errors.Unavailable):
+        store.read_consistent(timeout=0.3)
+
+    site.lead_to(ours, None, None)
+    wait_until(lambda: store.freshness().endpoint == first and not store.freshness().problem, "it is used again")
+    store.create_database("after")
+    assert [database.name for database in site.open(ours).snapshot().databases()] == ["beside", "after"]
+    assert (store.counters()["destroyed"], store.counters()["alarms"], keys_in(stray, site)) == (0, 0, [])
+
+
+def test_a_stray_that_answers_first_gets_no_cluster_and_loses_its_followers(site, ours, stray):
+    site.lead_to(ours, ours, ours)
+    old = site.open()
+    site.lead_to(None, None, None)
+    site.lead_to(stray, None, None)
+    wait_until(lambda: isinstance(old.freshness().problem, errors.ClusterDestroyed), "it looks like a replaced etcd")
+    new = site.open()
+    with pytest.raises(errors.Unavailable, match=f"no new cluster is created while {site.endpoints[1]}, "):
+        new.init_cluster()
+    assert keys_in(stray, site) == []
+
+    site.lead_to(stray, ours, ours)
+    new.wait_for(lambda snapshot: snapshot.cluster)
+    wait_until(lambda: not old.freshness().problem, "the cluster is back")
+    old.create_database("back")
+    assert new.read_consistent().database("back")
+
+
+def test_a_second_cluster_is_refused_by_all_that_do_not_know_their_own(site, ours, stray, tmp_path):
+    site.lead_to(ours, ours, ours)
+    running = site.open()
+    site.open(cache_file=tmp_path / "cache").close()
+    site.open(stray).init_cluster()
+    site.lead_to(stray, ours, ours)
+
+    new = site.open(wait=False)
+    wait_until(lambda: "2 different etcds" in str(new.freshness().problem), "it refuses")
+    assert new.freshness().cluster_id is None
+    wait_until_named(running.strategy, site.endpoints[0])
+    running.create_database("running")
+    assert site.open(cache_file=tmp_path / "cache").read_consistent().database("running")
+
+    site.lead_to(None, ours, ours)
+    new.wait_for(lambda snapshot: snapshot.find_database("running"))
+
+
+def test_no_cluster_is_founded_while_two_empty_etcds_answer(site, etcd_cluster, stray):
+    site.lead_to(etcd_cluster, stray, etcd_cluster)
+    strategy = site.connect()
+    founding = Transaction((), (Put(Keyspace(site.name).prefix + b"x", b""),), founds_cluster=True)
+    with pytest.raises(errors.Unavailable, match=f"the one at {site.endpoints[1]} does not have the cluster"):
+        strategy.transact(founding, deadline=new_deadline())
+    assert keys_in(stray, site) == keys_in(etcd_cluster, site) == []
+
+
+@pytest.mark.parametrize("replaced", [1, 3])
+def test_a_replaced_etcd_is_noticed_and_usable(site, ours, stray, replaced, tmp_path):
+    site.lead_to(ours, ours, ours)
+    store = site.open()
+    site.lead_to(None, None, None)
+    site.lead_to(*[stray] * replaced, *[None] * (3 - replaced))
+    wait_until(lambda: isinstance(store.freshness().problem, errors.ClusterDestroyed), "the loss is noticed")
+    backup = write_backup(site.open(ours), tmp_path / "backup", now=time.time_ns())
+    restore_backup(site.connect(), Keyspace(site.name), backup, source="backup", actor="test", now=time.time_ns())
+    wait_until(lambda: not store.freshness().problem, "the restore is followed")
+    store.create_database("new")
+    assert site.open(stray).snapshot().database("new")
