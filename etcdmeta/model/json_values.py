@@ -96,11 +96,11 @@ def parse_model(model: type[M], text: str) -> M:
         return model.model_validate_json(text, extra="ignore")
 
 
-def dump_model(value: BaseModel) -> Any:
+def dump_model(value: BaseModel, *, exclude_unset: bool = False) -> Any:
     """A model as plain JSON. Raises `InvalidInput`."""
     try:
         # The warnings would show values. `read_back` finds the same faults.
-        return value.model_dump(mode="json", by_alias=True, round_trip=True, warnings=False)
+        return value.model_dump(mode="json", by_alias=True, round_trip=True, exclude_unset=exclude_unset, warnings=False)
     except ValueError:
         raise _not_json(f"a part that {type(value).__name__} cannot write as JSON") from None
 

@@ -6,16 +6,12 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
-from itertools import groupby
 from typing import Any
 
 from pydantic import BaseModel, RootModel
 
 from etcdmeta.errors import InvalidInput
-from etcdmeta.model.json_values import dump_model, is_same_json, iterate_nested, parse_json, read_back
-
-_Leaf = tuple[tuple[str, ...], str]
-"""The keys that lead to a simple value, and that value as a text."""
+from etcdmeta.model.json_values import dump_model, is_same_json, parse_json, read_back
 
 
 def to_plain_json(value: Any) -> Any:
@@ -41,13 +37,8 @@ def to_plain_json(value: Any) -> Any:
 
 def find_losses(stored: Any, model: BaseModel) -> list[str]:
     """The paths in ``stored`` that the model does not write with the same value. That of the whole value is empty."""
-    written = dump_model(model)
-    if is_same_json(stored, written):
-        return []
-    losses = list(_compare(stored, written, model, ""))
-    # What a serializer writes differently each time, for example because it encrypts, cannot be compared.
-    unstable = set(_compare(written, dump_model(model), model, "")) if losses else ()
-    return [path for path in losses if path not in unstable]
+    written = dump_model(model, exclude_unset=True)  # Added defaults could change how the items of a set are sorted.
+    return [] if is_same_json(stored, written) else list(_compare(stored, written, model, ""))
 
 
 def is_unchanged(stored: Any, read: BaseModel, changed: BaseModel) -> bool:
@@ -64,17 +55,21 @@ def unwrap(value: Any) -> Any:
 
 
 def _compare(stored: Any, written: Any, source: Any, path: str) -> Iterator[str]:
-    """``source`` is the object that was written. It tells which lists are sets, and which texts are JSON."""
+    """``source`` is the object that was written. It tells which lists are sets, whose order differs by process."""
+    source = unwrap(source)
     if isinstance(stored, dict) and isinstance(written, dict):
-        sources = _find_sources(unwrap(source), written)
+        sources = _find_sources(source, list(written))
         for key, value in stored.items():
             inner = f"{path}.{key}" if path else key
-            yield from _compare(value, written[key], sources[key], inner) if key in written else (inner,)
+            yield from _compare(value, written[key], sources.get(key), inner) if key in written else (inner,)
     elif isinstance(stored, list) and isinstance(written, list) and len(stored) == len(written):
-        sources = _find_sources(unwrap(source), dict(enumerate(written)))
-        places = _pair_items(stored, written, sources) if isinstance(unwrap(source), Set) else range(len(stored))
-        for old, new in enumerate(places):
-            yield from _compare(stored[old], written[new], sources[new], f"{path}[{old}]")
+        olds, news = list(range(len(stored))), list(range(len(written)))
+        sources = _find_sources(source, news)
+        if isinstance(source, Set):
+            olds.sort(key=lambda place: (_spell(stored[place]), repr(stored[place])))
+            news.sort(key=lambda place: (_spell(written[place]), repr(written[place])))
+        for old, new in zip(olds, news, strict=True):
+            yield from _compare(stored[old], written[new], sources.get(new), f"{path}[{old}]")
     elif stored != written or isinstance(stored, bool) != isinstance(written, bool):
         if isinstance(stored, str) and isinstance(written, str) and not isinstance(source, str):
             with suppress(ValueError):  # A field of the type Json[…] has a value within a text.
@@ -84,55 +79,22 @@ def _compare(stored: Any, written: Any, source: Any, path: str) -> Iterator[str]
         yield path
 
 
-def _find_sources(source: Any, written: Mapping[Any, Any]) -> Mapping[Any, Any]:
-    """The object behind each key of ``written``."""
+def _find_sources(source: Any, keys: list[Any]) -> Mapping[Any, Any]:
+    """The object behind each key that was written for ``source``, unless a serializer has chosen another shape."""
     if isinstance(source, BaseModel):
         declared = type(source).model_fields.items()
-        named = {info.serialization_alias or name: getattr(source, name, None) for name, info in declared}
-        if written.keys() <= (named := (source.model_extra or {}) | named).keys():
-            return named
-    elif len(members := _list_in_order(source)) == len(written):
-        return dict(zip(written, members, strict=True))
-    # A serializer has chosen another shape. If there is a set, any list in it can be that set.
-    has_set = isinstance(source, Set) or any(isinstance(nested, Set) for nested in iterate_nested(source))
-    return dict.fromkeys(written, frozenset() if has_set else None)
-
-
-def _list_in_order(source: Any) -> list[Any]:
-    if isinstance(source, Mapping):
-        return list(source.values())
+        return {info.serialization_alias or name: getattr(source, name, None) for name, info in declared}
     if is_dataclass(source):
-        return [getattr(source, field.name, None) for field in fields(source)]
-    return list(source) if isinstance(source, list | tuple | deque | Set) else []
+        source = [getattr(source, field.name, None) for field in fields(source)]
+    elif isinstance(source, Mapping):
+        source = list(source.values())
+    return dict(zip(keys, source, strict=False)) if isinstance(source, list | tuple | deque | Set) else {}
 
 
-def _pair_items(stored: list[Any], written: list[Any], sources: Mapping[int, Any]) -> list[int]:
-    """For each stored item of a set, its place among the written ones, whose order differs between processes."""
-    sides = [[_list_leaves(item, ()) for item in items] for items in (stored, written)]
-    paths = [{path for path, _ in leaves} for side in sides for leaves in side]
-    common = set.intersection(*paths) if paths else set()
-
-    def sort_key(leaves: list[_Leaf]) -> tuple[list[_Leaf], ...]:
-        # The fields that all items have come first, so that defaults and unknown fields do not change the order.
-        return sorted(leaf for leaf in leaves if leaf[0] in common), sorted(leaves), leaves
-
-    def is_match(old: int, new: int) -> bool:
-        return next(_compare(stored[old], written[new], sources[new], ""), None) is None
-
-    olds, free = (sorted(range(len(side)), key=[*map(sort_key, side)].__getitem__) for side in sides)
-    places = {}
-    # Items such as (1, 2) and (2, 1) have the same leaves. Only a comparison tells them apart.
-    for _, group in groupby(olds, key=lambda old: sorted(sides[0][old])):
-        alike = list(group)
-        for done, old in enumerate(alike):
-            matches = (place for place in range(len(alike) - done) if is_match(old, free[place]))
-            places[old] = free.pop(next(matches, 0) if len(alike) > 1 else 0)
-    return [places[old] for old in range(len(stored))]
-
-
-def _list_leaves(value: Any, path: tuple[str, ...]) -> list[_Leaf]:
+def _spell(value: Any) -> str:
+    """The same text in whatever order the keys and items are, and whether a number is written as 1 or as 1.0."""
     if isinstance(value, dict):
-        return [leaf for key, item in value.items() for leaf in _list_leaves(item, (*path, key))]
+        return repr(sorted((key, _spell(item)) for key, item in value.items()))
     if isinstance(value, list):
-        return [leaf for item in value for leaf in _list_leaves(item, path)]
-    return [(path, repr(int(value) if isinstance(value, float) and value.is_integer() else value))]
+        return repr(sorted(map(_spell, value)))
+    return repr(int(value) if isinstance(value, float) and value.is_integer() else value)

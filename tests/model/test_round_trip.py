@@ -177,7 +177,6 @@ Salted = Annotated[str, PlainSerializer(lambda text: f"{uuid.uuid4()}:{text}"), 
         (Json[dict[str, int]], {"a": 1}),
         (Decimal, Decimal("1.10")),
         (float, 1),
-        (Salted, "a"),
         (Renamed, Renamed(new=1, local=2)),
     ],
 )
@@ -185,6 +184,14 @@ def test_a_model_can_change_what_it_has_stored(store, annotation, part):
     model = holding(annotation)
     name = store.set_record(str(uuid.uuid4()), model.model_construct(part=part)).name
     assert [store.update_record(name, add_one, model=model).value["count"] for _ in range(2)] == [1, 2]
+
+
+def test_a_model_that_writes_another_text_each_time_changes_nothing(store):
+    """No comparison could tell its new text from a loss."""
+    old = store.set_record("r", {"part": "salt:a"})
+    with pytest.raises(errors.InvalidInput, match="would change each time"):
+        store.update_record("r", add_one, model=holding(Salted))
+    assert store.snapshot().record("r").version == old.version
 
 
 def test_an_update_stores_the_defaults_and_what_only_json_tells_apart(store):
