@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import math
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping, Set
 from dataclasses import fields, is_dataclass
 from datetime import datetime
 from typing import Any, Final, TypeVar
@@ -23,7 +23,6 @@ M = TypeVar("M", bound=BaseModel)
 MAX_DEPTH: Final = 32
 """Of objects and lists within each other. The parsers of other languages have limits, too."""
 _SORTING_ENCODER: Final = json.JSONEncoder(sort_keys=True)
-_SIMPLE_TYPES: Final = frozenset({str, int, bool, type(None)})
 
 
 def parse_json(text: str) -> Any:
@@ -100,7 +99,9 @@ def dump_model(value: BaseModel, *, exclude_unset: bool = False) -> Any:
     """A model as plain JSON. Raises `InvalidInput`."""
     try:
         # The warnings would show values. `read_back` finds the same faults.
-        return value.model_dump(mode="json", by_alias=True, round_trip=True, exclude_unset=exclude_unset, warnings=False)
+        return value.model_dump(
+            mode="json", by_alias=True, round_trip=True, exclude_unset=exclude_unset, warnings=False
+        )
     except ValueError:
         raise _not_json(f"a part that {type(value).__name__} cannot write as JSON") from None
 
@@ -154,8 +155,7 @@ class _Comparison:
         if (given.model_extra or {}).keys() - (read.model_extra or {}).keys() - type(read).model_fields.keys():
             return "an extra field would not come back"
         # An extra field has no declared type, so a date may come back as a text. But pydantic writes NaN as null.
-        numbers = (nested for nested in iterate_nested(given.model_extra) if isinstance(nested, float))
-        if not all(map(math.isfinite, numbers)) and not self._is_kept(given.model_extra, read.model_extra):
+        if not (_is_finite(given.model_extra) or self._is_kept(given.model_extra, read.model_extra)):
             return "an extra field has a number that is not finite"
         return ""
 
@@ -173,30 +173,18 @@ class _Comparison:
         return bool(given == read)
 
 
-def iterate_nested(value: Any) -> Iterator[Any]:
-    """Each object within a model or a container once, except for texts, integers, booleans and None."""
-    waiting, seen = [value], {id(value)}
-    while waiting:
-        for nested in _list_members(waiting.pop()):
-            if type(nested) not in _SIMPLE_TYPES and id(nested) not in seen:
-                seen.add(id(nested))
-                waiting.append(nested)
-                yield nested
-
-
-def _list_members(value: Any) -> Iterable[Any]:
-    match value:
-        case float():  # This comes first only because numbers are many, and the other checks are slow.
-            return ()
-        case BaseModel():
-            return (*vars(value).values(), value.model_extra)
-        case dict():
-            return value.values()
-        case list() | tuple() | set() | frozenset() | deque():
-            return value
+def list_members(value: Any) -> list[Any]:
+    """The values in a container or a dataclass, in the order in which pydantic writes them."""
     if is_dataclass(value):
         return [getattr(value, field.name, None) for field in fields(value)]
-    return ()
+    if isinstance(value, Mapping):
+        return list(value.values())
+    return list(value) if isinstance(value, list | tuple | deque | Set) else []
+
+
+def _is_finite(value: Any) -> bool:
+    members = list_members(dict(value) if isinstance(value, BaseModel) else value)
+    return math.isfinite(value) if isinstance(value, float) else all(map(_is_finite, members))
 
 
 def _validate_again(value: BaseModel) -> BaseModel:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
-from dataclasses import fields, is_dataclass
 from typing import Any
 
 from pydantic import BaseModel, RootModel
 
 from etcdmeta.errors import InvalidInput
-from etcdmeta.model.json_values import dump_model, is_same_json, parse_json, read_back
+from etcdmeta.model.json_values import dump_model, is_same_json, list_members, parse_json, read_back
 
 
 def to_plain_json(value: Any) -> Any:
@@ -84,11 +82,7 @@ def _find_sources(source: Any, keys: list[Any]) -> Mapping[Any, Any]:
     if isinstance(source, BaseModel):
         declared = type(source).model_fields.items()
         return {info.serialization_alias or name: getattr(source, name, None) for name, info in declared}
-    if is_dataclass(source):
-        source = [getattr(source, field.name, None) for field in fields(source)]
-    elif isinstance(source, Mapping):
-        source = list(source.values())
-    return dict(zip(keys, source, strict=False)) if isinstance(source, list | tuple | deque | Set) else {}
+    return dict(zip(keys, list_members(source), strict=False))
 
 
 def _spell(value: Any) -> str:
