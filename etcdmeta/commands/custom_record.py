@@ -68,7 +68,7 @@ class SetRecord(Command):
         old = snapshot.find_record(self.name, self.database)
         check_version(old, self.if_version, what)
         if old is not None and self._writer is not None:
-            self._writer.check(old)
+            self._writer.check(old, is_version_required=self.if_version is not None)
 
         builder, database_id = TransactionBuilder(), CLUSTER_SCOPE
         if self.database:

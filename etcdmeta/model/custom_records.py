@@ -1,5 +1,6 @@
 """`CustomRecord`: a JSON value that a program keeps in the metadata, and the limits of such records."""
 
+from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from pydantic import BaseModel, Field, ValidationError
@@ -69,7 +70,7 @@ class CustomRecord(Record):
         Raises `RecordUnreadable`, which names the fields, and `InvalidInput`.
         """
         plain = to_plain_json(changed)
-        ModelWriter.of(changed).check(self)
+        ModelWriter.of(changed).check(self, is_version_required=True)
         return plain
 
 
@@ -77,29 +78,37 @@ class ModelWriter(NamedTuple):
     """What decides whether an instance of a model may replace a stored value."""
 
     model: type[BaseModel]
-    extra_names: frozenset[str]
-    """The undeclared fields that the instance has, or that were deleted from it."""
+    extras: frozenset[tuple[str, ...]]
+    """The paths of the undeclared fields that the instance has, or that were deleted from it."""
 
     @classmethod
     def of(cls, value: BaseModel) -> Self:
-        top = unwrap(value)
-        if not isinstance(top, BaseModel):
-            return cls(type(value), frozenset())
-        # pydantic leaves the name of a deleted field in this set, and passes it on to copies.
-        deleted = top.model_fields_set - type(top).model_fields.keys()
-        return cls(type(value), frozenset(deleted.union(top.model_extra or ())))
+        return cls(type(value), frozenset(_list_extras(value)))
 
-    def check(self, record: CustomRecord) -> None:
-        """Raises `RecordUnreadable` if the instance would lose something of the record."""
-        top = unwrap(parse_without_loss(record, self.model))
-        stored = top.model_extra if isinstance(top, BaseModel) else None
-        if missing := [name for name in stored or () if name not in self.extra_names]:
+    def check(self, record: CustomRecord, *, is_version_required: bool) -> None:
+        """Raises `RecordUnreadable`. Only a caller who has seen the record can replace a nested model on purpose."""
+        stored = _list_extras(parse_without_loss(record, self.model))
+        missing = [path for path in stored if path not in self.extras and (len(path) == 1 or not is_version_required)]
+        if missing:
             raise RecordUnreadable(
-                f"this {self.model.__name__} lacks {_name_fields(missing)} of the custom record {record.name!r}",
+                f"this {self.model.__name__} lacks {_name_fields([*map('.'.join, missing)])} "
+                f"of the custom record {record.name!r}",
                 value=record.name,
                 rule='extra="allow" keeps undeclared fields only in the object that has read them, and in its copies',
-                remedy=f"change the object that `parse` or update_record gives you, or its model_copy; {_ON_PURPOSE}",
+                remedy=f"change the object that update_record gives you, or its model_copy; {_ON_PURPOSE}",
             )
+
+
+def _list_extras(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
+    """Also those of the models in its fields. Items have no fixed place, so they are left out."""
+    if isinstance(value := unwrap(value), BaseModel):
+        declared = type(value).model_fields.keys()
+        # pydantic leaves the name of a deleted field in this set, and passes it on to copies.
+        yield from (
+            (*path, name) for name in sorted({*(value.model_fields_set - declared), *(value.model_extra or ())})
+        )
+        for name in declared:
+            yield from _list_extras(getattr(value, name, None), (*path, name))
 
 
 def parse_without_loss(record: CustomRecord, model: type[M]) -> M:

@@ -35,7 +35,10 @@ def to_plain_json(value: Any) -> Any:
 
 def find_losses(stored: Any, model: BaseModel) -> list[str]:
     """The paths in ``stored`` that the model does not write with the same value. That of the whole value is empty."""
-    written = dump_model(model, exclude_unset=True)  # Added defaults could change how the items of a set are sorted.
+    try:
+        written = dump_model(model, exclude_unset=True)  # Defaults could change how the items of a set are sorted.
+    except InvalidInput:  # A serializer needs them.
+        written = dump_model(model)
     return [] if is_same_json(stored, written) else list(_compare(stored, written, model, ""))
 
 
@@ -81,7 +84,8 @@ def _find_sources(source: Any, keys: list[Any]) -> Mapping[Any, Any]:
     """The object behind each key that was written for ``source``, unless a serializer has chosen another shape."""
     if isinstance(source, BaseModel):
         declared = type(source).model_fields.items()
-        return {info.serialization_alias or name: getattr(source, name, None) for name, info in declared}
+        named = {info.serialization_alias or name: getattr(source, name, None) for name, info in declared}
+        return (source.model_extra or {}) | named
     return dict(zip(keys, list_members(source), strict=False))
 
 

@@ -403,7 +403,7 @@ class CommitThread:
             request.unsettled = lost
         try:
             if lost.refusal is None:
-                entries_by_request = self.resolver.resolve(requests)
+                entries_by_request = self.resolver.resolve(requests, snapshot)
             else:
                 entries_by_request = [self.resolver.read_attempt(request) for request in requests]
         except (EtcdMetaError, Ambiguous) as problem:
@@ -494,7 +494,7 @@ class CommitThread:
 
     def _resolve_alone(self, request: CommitRequest) -> tuple[HistoryEntry, ...]:
         try:
-            return self.resolver.resolve([request])[0]
+            return self.resolver.resolve([request], self._cache.snapshot())[0]
         except (EtcdMetaError, Ambiguous) as problem:
             raise unknown_outcome(request, problem) from problem
 

@@ -101,7 +101,7 @@ def _check(command: Command, snapshot: Snapshot) -> Command:
         old = None
     # With another version, the agent refuses the command, or answers a replay from the ledger.
     if old is not None and command.if_version in (None, old.version):
-        writer.check(old)
+        writer.check(old, is_version_required=command.if_version is not None)
     if command.if_version is not None:
         return command
     return command.model_copy(update={"if_version": 0 if old is None else old.version})

@@ -54,8 +54,8 @@ class OutcomeResolver:
         self._keyspace = keyspace
         self._closing = closing
 
-    def resolve(self, requests: Sequence[CommitRequest]) -> list[tuple[HistoryEntry, ...]]:
-        """Settle requests that were sent in one transaction whose answer was lost.
+    def resolve(self, requests: Sequence[CommitRequest], snapshot: Snapshot) -> list[tuple[HistoryEntry, ...]]:
+        """Settle requests that were sent in one transaction whose answer was lost, in the cluster of ``snapshot``.
 
         Returns the ledger entries of each request, one for each operation. Either all entries are void or none is,
         because the operations shared one transaction. Raises the problem if etcd refuses, if there is no connection to
@@ -66,7 +66,9 @@ class OutcomeResolver:
             for request in requests
             for key, operation in zip(request.ledger_keys(), request.operations, strict=True)
         ]
-        txn = void_all = _void_missing_entries(voids, [False] * len(voids))
+        created_at = snapshot.cluster.create_revision if snapshot.cluster else 0
+        cluster = Compare.create_revision(self._keyspace.absolute(keys.CLUSTER), created_at) if created_at else None
+        txn = void_all = _void_missing_entries(voids, [False] * len(voids), cluster)
         deadline = max(map(resolution_deadline, requests))
         problem: Exception = Unavailable("there was no time left to ask etcd")
         failures = 0
@@ -91,11 +93,14 @@ class OutcomeResolver:
                 return _split_by_request(entries, requests)
             if result.succeeded:
                 txn = void_all  # every operation has an entry now, so this fails and reads them all
-            elif all(result.reads):
-                return _split_by_request([decode_entry(kvs[0]) for kvs in result.reads], requests)
+            elif all(found := result.reads[: len(voids)]):
+                return _split_by_request([decode_entry(kvs[0]) for kvs in found], requests)
+            elif cluster and [kv.create_revision for kv in result.reads[-1]] != [created_at]:
+                # This may be a stray etcd. The one that has committed the transaction can still return.
+                raise Unavailable("the etcd that answers does not have the cluster to which the change was sent")
             else:
                 # Another process has just declared some of these operations void. Void the others, too.
-                txn = _void_missing_entries(voids, [bool(kvs) for kvs in result.reads])
+                txn = _void_missing_entries(voids, [bool(kvs) for kvs in found], cluster)
         raise problem
 
     def read_attempt(self, request: CommitRequest) -> tuple[HistoryEntry, ...]:
@@ -188,16 +193,19 @@ def is_own_void(request: CommitRequest, entries: Sequence[HistoryEntry]) -> bool
     )
 
 
-def _void_missing_entries(voids: Sequence[tuple[bytes, bytes]], exists: Sequence[bool]) -> Transaction:
+def _void_missing_entries(
+    voids: Sequence[tuple[bytes, bytes]], exists: Sequence[bool], cluster: Compare | None
+) -> Transaction:
     """If none of the missing ledger entries exists, put them all as void; otherwise read all entries.
 
-    ``voids``: key and value of each entry.
+    ``voids``: key and value of each entry. ``cluster``: must hold, too; its key is read last.
     """
     missing = [void for void, found in zip(voids, exists, strict=True) if not found]
+    further = [cluster] if cluster else []
     return Transaction(
-        tuple(Compare.absent(key) for key, _ in missing),
+        (*(Compare.absent(key) for key, _ in missing), *further),
         tuple(Put(key, value) for key, value in missing),
-        tuple(Read(key) for key, _ in voids),
+        (*(Read(key) for key, _ in voids), *(Read(compare.key) for compare in further)),
     )
 
 

@@ -9,6 +9,7 @@ OURS, STRAY, TIE = 7, 8, 0
 HAS, OTHER, EMPTY = Content
 SLOW, REFUSED = errors.Unavailable("slow"), errors.Unauthenticated("wrong password")
 NEW, FOLLOWING, BESIDE_STRAY = Choice(), Choice(OURS), Choice(OURS, rejected=frozenset({STRAY}))
+TIED = Choice(tie="two etcds")
 ALL, ONLY_STRAY, REPLACED = {"a": STRAY, "b": OURS, "c": OURS}, {"a": STRAY}, dict.fromkeys("abc", STRAY)
 
 # The last choice, the answers, and what a, b and c say about the cluster.
@@ -33,6 +34,9 @@ CASES = {
     "an outage beside a slow stray": (BESIDE_STRAY, ONLY_STRAY, (SLOW,), OURS),
     "recovered into the stray": (BESIDE_STRAY, ONLY_STRAY, (HAS,), STRAY),
     "replaced member by member": (BESIDE_STRAY, REPLACED, (EMPTY, EMPTY, EMPTY), STRAY),
+    "an outage during a tie": (TIED, ONLY_STRAY, (HAS,), TIE),
+    "the stray of a tie stops": (TIED, {"b": OURS, "c": OURS}, (HAS, HAS), OURS),
+    "a restart finds only a second cluster": (NEW, ONLY_STRAY, (OTHER,), TIE),
     "nothing answers": (FOLLOWING, {}, (), OURS),
 }
 
@@ -40,13 +44,13 @@ CASES = {
 @pytest.mark.parametrize(("last", "ids", "findings", "expected"), CASES.values(), ids=CASES)
 def test_choice(last, ids, findings, expected):
     look = dict(zip(ids, findings, strict=True)).__getitem__
-    choice = choose_etcd(last, ids, look, is_complete=len(ids) == 3, has_seen_cluster=last is not NEW)
+    choice = choose_etcd(last, ids, look, silent=3 - len(ids), has_seen_cluster=last not in (NEW, TIED))
     assert choice.etcd_id == expected
     assert [name for name in "abc" if choice.find_refusal(name)] == [name for name in ids if ids[name] != expected]
 
 
 def test_an_empty_etcd_that_was_followed_is_not_kept_beside_another_empty_one():
-    assert choose_etcd(Choice(STRAY), ALL, lambda _: EMPTY, is_complete=True, has_seen_cluster=False).tie
+    assert choose_etcd(Choice(STRAY), ALL, lambda _: EMPTY, silent=0, has_seen_cluster=False).tie
 
 
 @pytest.mark.parametrize(

@@ -192,6 +192,38 @@ def test_a_second_cluster_is_refused_by_all_that_do_not_know_their_own(site, our
     new.wait_for(lambda snapshot: snapshot.find_database("running"))
 
 
+def test_a_lost_response_is_not_settled_in_a_stray(site, ours, stray, monkeypatch):
+    site.lead_to(ours, ours, ours)
+    store = site.open()
+    transact, sent = store.strategy.transact, []
+
+    def lose_first_response(txn, deadline):
+        sent.append(transact(txn, deadline=deadline))
+        if len(sent) == 1:
+            site.lead_to(None, None, None)
+            site.lead_to(stray, None, None)
+            raise Ambiguous("no response")
+        if len(sent) == 2:  # The stray has answered.
+            site.lead_to(stray, ours, ours)
+            wait_until(lambda: store.snapshot().find_record("count") and not store.freshness().problem, "etcd is back")
+        return sent[-1]
+
+    monkeypatch.setattr(store.strategy, "transact", lose_first_response)
+    assert store.update_record("count", lambda count: count + 1, default=0, timeout=3 * TIMEOUT).value == 1
+    assert keys_in(stray, site) == []
+
+
+def test_a_frozen_endpoint_does_not_keep_a_stray_from_being_found(site, ours, stray, proxy_factory, monkeypatch):
+    monkeypatch.undo()  # the default times
+    site.lead_to(stray, ours, None)
+    frozen = proxy_factory(ours.endpoints[0])
+    frozen.pause()
+    site.endpoints[2] = frozen.address
+    store = site.open()
+    wait_until_named(store.strategy, site.endpoints[0])
+    assert store.wait_for(lambda snapshot: snapshot.cluster)
+
+
 def test_no_cluster_is_founded_while_two_empty_etcds_answer(site, etcd_cluster, stray):
     site.lead_to(etcd_cluster, stray, etcd_cluster)
     strategy = site.connect()

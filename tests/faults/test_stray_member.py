@@ -141,8 +141,13 @@ def test_health_and_config_test_name_the_stray(site, position):
 
 
 def test_a_name_that_no_etcd_has_is_not_advised_to_be_initialised(site):
-    health = site.cli((0, 1, 2), "health", "--cluster", "absent", "--timeout", "1s")
-    assert (health.code, "cluster init" in health.out + health.err) == (11, False)
+    def find_tie():
+        reports.append(site.cli((0, 1, 2), "health", "--cluster", "absent", "--timeout", f"{0.3 * 2 ** len(reports)}s"))
+        return "2 different etcds" in reports[-1].out
+
+    reports = []
+    wait_until(find_tie, "the timeout is long enough for all endpoints")
+    assert (reports[-1].code, "cluster init" in reports[-1].out + reports[-1].err) == (11, False)
 
 
 @pytest.mark.long

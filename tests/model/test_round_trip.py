@@ -57,6 +57,10 @@ class Open(BaseModel, extra="allow"):
     max_days: int = Field(0, alias="maxDays")
 
 
+class SetsOnly(BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, set[int]]
+
+
 class Renamed(BaseModel, extra="allow"):
     new: int = Field(validation_alias=AliasChoices("new", "old"))
     local: int = Field(0, exclude=True)
@@ -154,6 +158,7 @@ def test_an_error_names_only_the_first_fields():
         (Json[set[int]], json.dumps, [0, 8, 16]),
         (Pair, lambda items: {"ordered": [], "unordered": items}, [0, 8, 16]),
         (Typed, lambda items: {"names": items}, ["a", "b", "c"]),
+        (SetsOnly, lambda items: {"any": items}, [0, 8, 16]),
         (Wrapped, lambda items: {"format": 1, "items": items}, [0, 8, 16]),
     ],
 )
@@ -212,6 +217,29 @@ def test_an_undeclared_field_goes_only_if_it_is_deleted(wrap):
         assert record.merge(wrap(value)) == {"maxDays": 1, "b": 3}
     with pytest.raises(errors.RecordUnreadable, match="lacks 'max_days' of"):
         record_of({"maxDays": 1, "max_days": 2}).merge(wrap(Open(maxDays=5)))
+
+
+def test_only_a_caller_who_has_seen_a_nested_field_can_replace_its_object(store):
+    model = holding(Open)
+    stale = store.set_record("r", {"part": {}}).parse(model)
+    current = store.set_record("r", {"part": {"admin": True}})
+    with pytest.raises(errors.RecordUnreadable, match=r"lacks 'part\.admin' of"):
+        store.set_record("r", add_one(stale))
+    current = store.set_record("r", add_one(current.parse(model)))
+    assert current.value["part"]["admin"]
+    assert store.set_record("r", stale, if_version=current.version).value["part"] == {"maxDays": 0}
+
+
+def test_a_serializer_may_need_a_field_that_is_not_stored():
+    class Counted(BaseModel):
+        name: str
+        tags: list[str] = []
+
+        @model_serializer(mode="wrap")
+        def sort_tags(self, write):
+            return (written := write(self)) | {"tags": sorted(written["tags"])}
+
+    assert record_of({"name": "a"}).merge(Counted(name="b")) == {"name": "b", "tags": []}
 
 
 # --- Any model, any stored value, any change.
@@ -304,6 +332,14 @@ def is_lossy(shape, value):
     return any(is_lossy(shape.parts, item) for item in items)
 
 
+def lacks_unknown(shape, stored, new):
+    """Whether a model that is not within an item was replaced, together with its unknown field."""
+    if shape.kind != "model":
+        return False
+    inner = (lacks_unknown(part, stored.get(key), new.get(key)) for (_, key), part in shape.parts.items())
+    return ("unknown" in stored and "unknown" not in new) or any(inner)
+
+
 def test_no_change_through_any_model_loses_or_moves_a_field_without_an_error(store):
     outcomes = Counter()
 
@@ -328,13 +364,17 @@ def test_no_change_through_any_model_loses_or_moves_a_field_without_an_error(sto
             lambda: store.set_record("r", old.merge(changed), if_version=old.version),
             lambda: store.execute_all([SetRecord.of("r", changed)]),
         ]
+        way = draw(st.integers(0, len(ways) - 1))
+        if way in (2, 5):  # without a version
+            is_refused = is_refused or lacks_unknown(shape, stored, expected)
         try:
-            ways[draw(st.integers(0, len(ways) - 1))]()
+            ways[way]()
         except errors.RecordUnreadable:
             assert is_refused
             assert store.snapshot().record("r").version == old.version
             outcomes["refused"] += 1
         else:
+            assert not is_refused or complete(shape, stored) == complete(shape, expected)
             assert complete(shape, store.snapshot().record("r").value) == complete(shape, expected)
             outcomes["kept" if "unknown" in json.dumps(expected) else "plain"] += 1
 

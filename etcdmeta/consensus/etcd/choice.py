@@ -7,7 +7,7 @@ An etcd is known by the cluster id in the headers of its responses.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cache
 
@@ -56,7 +56,7 @@ class Choice:
 
     def find_founding_refusal(self, endpoints: Sequence[str]) -> Unavailable | None:
         """The error for a tie, and if only few endpoints answer. They cannot show that they are the right etcd."""
-        if self.tie:
+        if self.tie and self.ids:
             return self.find_refusal(next(iter(self.ids)))
         silent = [endpoint for endpoint in endpoints if endpoint not in self.ids]
         if not len(endpoints) / 2 < len(silent) < len(endpoints):
@@ -70,9 +70,9 @@ class Choice:
 
 
 def choose_etcd(
-    last: Choice, ids: Mapping[str, int], look: Callable[[str], Finding], *, is_complete: bool, has_seen_cluster: bool
+    last: Choice, ids: Mapping[str, int], look: Callable[[str], Finding], *, silent: int, has_seen_cluster: bool
 ) -> Choice:
-    """``is_complete``: all endpoints are in ``ids``. ``look``: asks an endpoint for our cluster, only where needed."""
+    """``silent``: the number of endpoints without an answer. ``look``: asks one for our cluster, only where needed."""
     members: dict[int, list[str]] = {}
     for endpoint, etcd_id in ids.items():
         members.setdefault(etcd_id, []).append(endpoint)
@@ -96,10 +96,14 @@ def choose_etcd(
     def follow(etcd_id: int) -> Choice:
         return Choice(etcd_id, ids, (last.rejected | members.keys()) - {etcd_id})
 
-    if last.etcd_id and last.etcd_id not in members and not is_complete and all(map(is_stray, members)):
-        return Choice(last.etcd_id, ids, last.rejected)  # Our etcd has an outage.
-    if not members:
-        return Choice()
+    def refuse(situation: str) -> Choice:
+        parts = (f"the one at {', '.join(members[etcd_id])} {_describe(find(etcd_id))}" for etcd_id in members)
+        return Choice(0, ids, tie=f"{situation}: {'; '.join(parts)}")
+
+    if not members or (last.tie and len(ids) < silent):  # An outage of one side decides nothing.
+        return replace(last, ids=ids)
+    if silent and last.etcd_id not in members and all(map(is_stray, members)):
+        return replace(last, ids=ids) if last.etcd_id else refuse("the cluster's etcd does not answer")
     if len(members) == 1:
         return follow(*members)
     if last.etcd_id in members and may_have_cluster(last.etcd_id):
@@ -109,8 +113,7 @@ def choose_etcd(
         return follow(*candidates)
     if not candidates and has_seen_cluster and last.etcd_id in members:  # a recovery deletes the cluster for a moment
         return follow(last.etcd_id)
-    parts = (f"the one at {', '.join(endpoints)} {_describe(find(etcd_id))}" for etcd_id, endpoints in members.items())
-    return Choice(0, ids, tie=f"the endpoints lead to {len(members)} different etcds: {'; '.join(parts)}")
+    return refuse(f"the endpoints lead to {len(members)} different etcds")
 
 
 def _describe(finding: Finding) -> str:

@@ -187,9 +187,9 @@ class EtcdGuard:
         else:
             ids = self._read_ids(trusted, ids)
         ids = {endpoint: ids[endpoint] for endpoint in endpoints if endpoint in ids}
-        is_complete, has_seen_cluster = len(ids) == len(endpoints), bool(self._cluster_id)
+        silent = len(endpoints) - len(ids)
         ids |= self._find_saved_etcd(ids)
-        return choose_etcd(last, ids, self.look_for_cluster, is_complete=is_complete, has_seen_cluster=has_seen_cluster)
+        return choose_etcd(last, ids, self.look_for_cluster, silent=silent, has_seen_cluster=bool(self._cluster_id))
 
     def _find_saved_etcd(self, ids: Mapping[str, int]) -> dict[str, int]:
         """Its members count only if the endpoints lead to another etcd, to which the cluster has not been moved."""
@@ -226,14 +226,7 @@ class EtcdGuard:
         return ids
 
     def _adopt(self, choice: Choice) -> None:
-        reported = set(_describe_refusals(self.choice))
-        self.choice, self._has_surveyed = choice, True
-        for message in _describe_refusals(choice):
-            if message not in reported:
-                log.warning("%s", message)
-
-
-def _describe_refusals(choice: Choice) -> list[str]:
-    """Those of strays. A tie needs no warning, because each call fails with it."""
-    refusals = () if choice.tie else filter(None, map(choice.find_refusal, choice.ids))
-    return [f"{refusal.message}, so it is not used; {refusal.remedy}" for refusal in refusals]
+        last, self.choice, self._has_surveyed = self.choice, choice, True
+        for endpoint in () if choice.tie else choice.ids:  # A tie needs no warning, because each call fails with it.
+            if (refusal := choice.find_refusal(endpoint)) and str(refusal) != str(last.find_refusal(endpoint)):
+                log.warning("%s, so it is not used; %s", refusal.message, refusal.remedy)
