@@ -273,6 +273,7 @@ class FallbackStrategy:
         self._connect = connect
         self._check_key = check_key
         self._peer: DelegatingStrategy | None = None
+        self._cluster_id = 0
         self._outage_confirmed_at: dict[int, float] = {}
         """By cluster id, because another cluster's agent may have taken over the address of a peer."""
 
@@ -324,6 +325,7 @@ class FallbackStrategy:
     # --- operations that need etcd
 
     def look_for(self, keyspace: Keyspace, cluster_id: int = 0) -> None:
+        self._cluster_id = cluster_id or self._cluster_id
         if look_for := getattr(self._etcd, "look_for", None):
             look_for(keyspace, cluster_id)
 
@@ -382,11 +384,12 @@ class FallbackStrategy:
             try:
                 deadline = time.monotonic() + PEER_STATUS_TIMEOUT_SECONDS
                 status = peer.call("Status", pb.StatusRequest(), deadline=deadline, endpoint=peer.endpoints[0])
-                if status.freshness.live and status.freshness.source == pb.Freshness.ETCD:
+                is_ours = self._cluster_id in (0, status.cluster_id)  # Otherwise it may follow a stray etcd.
+                if is_ours and status.freshness.live and status.freshness.source == pb.Freshness.ETCD:
                     self._use_peer(peer)
                     return peer
                 answers.append(status)
-                problems.append(f"{address} does not reach etcd either")
+                problems.append(f"{address} {'does not reach etcd either' if is_ours else 'has another cluster'}")
             except EtcdMetaError as error:
                 problems.append(describe_failure(address, error))
             peer.close()

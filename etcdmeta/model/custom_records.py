@@ -22,7 +22,8 @@ MAX_TOTAL_BYTES: Final = 16 << 20
 
 _MAX_NAMED_FIELDS: Final = 5
 _ON_PURPOSE: Final = (
-    'to replace the value on purpose, store plain JSON, such as model_dump(mode="json", by_alias=True, round_trip=True)'
+    "to replace the value on purpose, give set_record plain JSON, "
+    'such as model_dump(mode="json", by_alias=True, round_trip=True)'
 )
 
 
@@ -95,7 +96,7 @@ class ModelWriter(NamedTuple):
                 f"of the custom record {record.name!r}",
                 value=record.name,
                 rule='extra="allow" keeps undeclared fields only in the object that has read them, and in its copies',
-                remedy=f"change the object that update_record gives you, or its model_copy; {_ON_PURPOSE}",
+                remedy=f"read the record again, and change that object or its model_copy; {_ON_PURPOSE}",
             )
 
 

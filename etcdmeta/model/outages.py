@@ -11,7 +11,7 @@ from etcdmeta.errors import EtcdMetaError, NotEtcd, Unavailable
 from etcdmeta.model.health import format_seconds
 
 MAJORITY_RULE = "etcd has a leader only while a majority of its members run and reach each other"
-ONE_ETCD_RULE = "all endpoints must be members of one etcd, or only one of their etcds may have the cluster"
+ONE_ETCD_RULE = "a member that has lost its data can answer as an etcd of its own, which must not be used"
 STRAY_RULE = "if the endpoints lead to several etcds, only the one with the cluster is used"
 PEERS_ENDPOINT = "peers"
 """The endpoint of an agent's `FallbackStrategy` that represents all other agents. It is not an address."""
@@ -81,8 +81,8 @@ def combine_failures(failures: Mapping[str, EtcdMetaError], server: str, remedy:
     errors = list(failures.values())
     if len(errors) == 1:
         return errors[0]
-    if tie := next((error for error in errors if error.rule == ONE_ETCD_RULE), None):
-        return tie  # It describes all endpoints.
+    if refusal := next((error for error in errors if error.rule == ONE_ETCD_RULE), None):
+        return refusal  # It describes all endpoints.
     explained = [error for error in errors if error.rule]
     cause = next((error for error in explained if error.rule != MAJORITY_RULE), (explained or errors)[0])
     if explained or all(error.remedy == cause.remedy for error in errors):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
+from datetime import datetime
 from typing import Any
 
 from pydantic import BaseModel, RootModel
@@ -73,7 +75,10 @@ def _compare(stored: Any, written: Any, source: Any, path: str) -> Iterator[str]
             yield from _compare(stored[old], written[new], sources.get(new), f"{path}[{old}]")
     elif stored != written or isinstance(stored, bool) != isinstance(written, bool):
         if isinstance(stored, str) and isinstance(written, str) and not isinstance(source, str):
-            with suppress(ValueError):  # A field of the type Json[…] has a value within a text.
+            with suppress(ValueError):
+                if isinstance(source, datetime) and _spell_time(stored) == _spell_time(written):
+                    return
+                # A field of the type Json[…] has a value within a text.
                 if isinstance(within := parse_json(stored), dict | list):
                     yield from _compare(within, parse_json(written), source, path)
                     return
@@ -87,6 +92,11 @@ def _find_sources(source: Any, keys: list[Any]) -> Mapping[Any, Any]:
         named = {info.serialization_alias or name: getattr(source, name, None) for name, info in declared}
         return (source.model_extra or {}) | named
     return dict(zip(keys, list_members(source), strict=False))
+
+
+def _spell_time(text: str) -> tuple[str, list[str]]:
+    """The same for ``.120Z`` and ``.12+00:00``. The second part has the digits that Python drops."""
+    return datetime.fromisoformat(text).isoformat(), re.findall(r"[.,]\d{6}(\d*[1-9])", text)
 
 
 def _spell(value: Any) -> str:

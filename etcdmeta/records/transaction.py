@@ -124,8 +124,6 @@ class Transaction(NamedTuple):
     compares: tuple[Compare, ...]
     writes: tuple[Write, ...]
     reads: tuple[Read, ...] = ()
-    founds_cluster: bool = False
-    """No compare can show that a new cluster is in the right etcd, so the connection checks its endpoints first."""
 
 
 # --- Answers

@@ -30,10 +30,6 @@ _REPLACE_REMOVED_MEMBERS = (
     Advice(remark="Never start a member with its old data after --force-new-cluster has removed it."),
     Advice("etcdmeta help recovery", "says how to add new members"),
 )
-_STOP_STRAY = (
-    Advice(remark="Stop the etcd that is not the cluster's, or remove it from the endpoints."),
-    Advice("etcdmeta help recovery", "says how to make it a member again"),
-)
 
 
 # --- The endpoints
@@ -41,13 +37,13 @@ _STOP_STRAY = (
 
 def find_etcd_troubles(found: ClusterHealth, quota: int = 0, *, any_version: bool = False) -> list[Trouble]:
     """Those of the endpoints share their steps, because one cause has many signs. See `find_member_troubles`."""
-    if tie := next((error for error in found.problems.values() if error.rule == ONE_ETCD_RULE), None):
-        return [Trouble.of(Kind.CACHE_FAILS, tie.message, steps=_STOP_STRAY)]
+    if refusal := next((error for error in found.problems.values() if error.rule == ONE_ETCD_RULE), None):
+        return [Trouble.of(Kind.CACHE_FAILS, refusal.message, steps=[_advise(refusal)])]
     strays = {endpoint: error for endpoint, error in found.problems.items() if error.rule == STRAY_RULE}
     found = replace(found, members={name: answer for name, answer in found.members.items() if name not in strays})
     steps = _advise_on_endpoints(found)
     return [
-        *(Trouble.of(Kind.MEMBER_OUT_OF_STEP, error.message, steps=_STOP_STRAY) for error in strays.values()),
+        *(Trouble.of(Kind.MEMBER_OUT_OF_STEP, error.message, steps=[_advise(error)]) for error in strays.values()),
         *(Trouble.of(kind, words, steps=steps) for kind, words in _judge_endpoints(found) if found.members),
         *find_alarm_troubles(found.alarms),
         *find_member_troubles(found, quota, any_version=any_version),
@@ -83,8 +79,8 @@ def _advise_on_endpoints(found: ClusterHealth) -> list[Advice]:
         program = "the agent" if found.are_agents else "etcd"
         steps.append(f"Start {program} at {', '.join(silent)}, or check the network.")
     errors = found.problems.values()
-    remedies = [error.remedy for error in errors if _has_own_cause(error) or silence_of(error) is Silence.FIRST_START]
-    steps += [f"{remedy[0].upper()}{remedy[1:]}." for remedy in remedies if remedy]
+    explained = [error for error in errors if _has_own_cause(error) or silence_of(error) is Silence.FIRST_START]
+    steps += [_advise(error).remark for error in explained if error.remedy]
     if any(silence_of(error) is Silence.TIMED_OUT for error in errors):
         steps.append("If it runs, but is slow, for example to sign in, raise --timeout.")
     advice = [Advice(remark=step) for step in steps]
@@ -93,6 +89,11 @@ def _advise_on_endpoints(found: ClusterHealth) -> list[Advice]:
     if silent and _runs_without_most_endpoints(found):
         return [*_REPLACE_REMOVED_MEMBERS, *advice]
     return advice or [Advice(remark="If this lasts, read the logs at these endpoints, and check their network.")]
+
+
+def _advise(error: EtcdMetaError) -> Advice:
+    remedy = error.remedy or ""
+    return Advice(remark=f"{remedy[:1].upper()}{remedy[1:]}.")
 
 
 def _runs_without_most_endpoints(found: ClusterHealth) -> bool:

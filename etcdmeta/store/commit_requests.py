@@ -340,8 +340,7 @@ def build_transaction(batch: Sequence[PreparedRequest], snapshot: Snapshot, keys
         reads += [Read(put.key) for put in ledger_puts]
     # With these names the follower finds the ledger entry of the last generation (failure mode F9, schemas/README.md).
     generation = Put(generation_key, encode_generation(secrets.randbits(64), ledger_names), return_previous=True)
-    all_writes = (*writes, generation, *ledger_puts)
-    return Transaction(tuple(dict.fromkeys(compares)), all_writes, tuple(reads), founds_cluster=cluster is None)
+    return Transaction(tuple(dict.fromkeys(compares)), (*writes, generation, *ledger_puts), tuple(reads))
 
 
 def find_last_commit(snapshot: Snapshot, keyspace: Keyspace) -> Compare | None:

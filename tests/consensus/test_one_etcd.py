@@ -100,6 +100,10 @@ def wait_until_named(strategy, endpoint):
     wait_until(lambda: f"{endpoint} belongs to another etcd" in problem_at(strategy, endpoint), "the stray is found")
 
 
+def wait_until_refused(store, words):
+    wait_until(lambda: words in str(store.freshness().problem), "the store refuses")
+
+
 def keys_in(etcd, site):
     return etcd.etcdctl("get", "--prefix", "--keys-only", f"/etcdmeta/{site.name}/").split()
 
@@ -136,42 +140,36 @@ def test_a_stray_acknowledges_no_transaction_and_ends_no_lease(site, ours, stray
     assert holder.keep_alive(lease, deadline=new_deadline()) == 60
 
 
-def test_a_store_ignores_a_stray_even_during_an_outage_and_uses_the_endpoint_again(site, ours, stray):
+def test_a_store_ignores_a_stray_and_uses_the_endpoint_again(site, ours, stray):
     site.lead_to(ours, ours, ours)
     store, first = site.open(), site.endpoints[0]
     site.lead_to(stray, ours, ours)
     wait_until_named(store.strategy, first)
     store.create_database("beside")
-
-    site.lead_to(stray, None, None)
-    choices = store.strategy._transport.guard
-    wait_until(lambda: choices.choice.ids.keys() == {first}, "only the stray answers")
-    with pytest.raises(errors.Unavailable):
-        store.read_consistent(timeout=0.3)
-
     site.lead_to(ours, None, None)
     wait_until(lambda: store.freshness().endpoint == first and not store.freshness().problem, "it is used again")
+    wait_until(lambda: not problem_at(store.strategy, first), "it takes calls")
     store.create_database("after")
     assert [database.name for database in site.open(ours).snapshot().databases()] == ["beside", "after"]
-    assert (store.counters()["destroyed"], store.counters()["alarms"], keys_in(stray, site)) == (0, 0, [])
 
 
-def test_a_stray_that_answers_first_gets_no_cluster_and_loses_its_followers(site, ours, stray):
+def test_a_stray_that_answers_first_after_a_power_cut_is_not_used(site, ours, stray):
     site.lead_to(ours, ours, ours)
     old = site.open()
     site.lead_to(None, None, None)
     site.lead_to(stray, None, None)
-    wait_until(lambda: isinstance(old.freshness().problem, errors.ClusterDestroyed), "it looks like a replaced etcd")
-    new = site.open()
-    with pytest.raises(errors.Unavailable, match=f"no new cluster is created while {site.endpoints[1]}, "):
-        new.init_cluster()
-    assert keys_in(stray, site) == []
+    new = site.open(wait=False)
+    for store in (old, new):
+        wait_until_refused(store, f"no answer from {site.endpoints[1]}, {site.endpoints[2]}; the etcd at")
+    with pytest.raises(errors.Unavailable):
+        new.init_cluster(timeout=0.3)
 
     site.lead_to(stray, ours, ours)
     new.wait_for(lambda snapshot: snapshot.cluster)
     wait_until(lambda: not old.freshness().problem, "the cluster is back")
     old.create_database("back")
     assert new.read_consistent().database("back")
+    assert (old.counters()["destroyed"], old.counters()["alarms"], keys_in(stray, site)) == (0, 0, [])
 
 
 def test_a_second_cluster_is_refused_by_all_that_do_not_know_their_own(site, ours, stray, tmp_path):
@@ -182,7 +180,7 @@ def test_a_second_cluster_is_refused_by_all_that_do_not_know_their_own(site, our
     site.lead_to(stray, ours, ours)
 
     new = site.open(wait=False)
-    wait_until(lambda: "2 different etcds" in str(new.freshness().problem), "it refuses")
+    wait_until_refused(new, "2 different etcds")
     assert new.freshness().cluster_id is None
     wait_until_named(running.strategy, site.endpoints[0])
     running.create_database("running")
@@ -192,7 +190,7 @@ def test_a_second_cluster_is_refused_by_all_that_do_not_know_their_own(site, our
     new.wait_for(lambda snapshot: snapshot.find_database("running"))
 
 
-def test_a_lost_response_is_not_settled_in_a_stray(site, ours, stray, monkeypatch):
+def test_a_lost_response_is_not_settled_in_another_etcd(site, ours, stray, monkeypatch):
     site.lead_to(ours, ours, ours)
     store = site.open()
     transact, sent = store.strategy.transact, []
@@ -201,7 +199,7 @@ def test_a_lost_response_is_not_settled_in_a_stray(site, ours, stray, monkeypatc
         sent.append(transact(txn, deadline=deadline))
         if len(sent) == 1:
             site.lead_to(None, None, None)
-            site.lead_to(stray, None, None)
+            site.lead_to(stray, stray, None)
             raise Ambiguous("no response")
         if len(sent) == 2:  # The stray has answered.
             site.lead_to(stray, ours, ours)
@@ -224,24 +222,21 @@ def test_a_frozen_endpoint_does_not_keep_a_stray_from_being_found(site, ours, st
     assert store.wait_for(lambda snapshot: snapshot.cluster)
 
 
-def test_no_cluster_is_founded_while_two_empty_etcds_answer(site, etcd_cluster, stray):
-    site.lead_to(etcd_cluster, stray, etcd_cluster)
-    strategy = site.connect()
-    founding = Transaction((), (Put(Keyspace(site.name).prefix + b"x", b""),), founds_cluster=True)
-    with pytest.raises(errors.Unavailable, match=f"the one at {site.endpoints[1]} does not have the cluster"):
-        strategy.transact(founding, deadline=new_deadline())
-    assert keys_in(stray, site) == keys_in(etcd_cluster, site) == []
+def restore_into(etcd, site, source, directory):
+    backup = write_backup(site.open(source), directory / "backup", now=time.time_ns())
+    restore_backup(site.open(etcd).strategy, Keyspace(site.name), backup, source="b", actor="test", now=time.time_ns())
 
 
-@pytest.mark.parametrize("replaced", [1, 3])
-def test_a_replaced_etcd_is_noticed_and_usable(site, ours, stray, replaced, tmp_path):
+@pytest.mark.parametrize(
+    ("size", "problem"), [(1, "does not have the cluster"), (2, "was deleted from etcd"), (3, "was deleted from etcd")]
+)
+def test_a_replaced_etcd_is_noticed_and_usable(site, ours, stray, size, problem, tmp_path):
     site.lead_to(ours, ours, ours)
     store = site.open()
     site.lead_to(None, None, None)
-    site.lead_to(*[stray] * replaced, *[None] * (3 - replaced))
-    wait_until(lambda: isinstance(store.freshness().problem, errors.ClusterDestroyed), "the loss is noticed")
-    backup = write_backup(site.open(ours), tmp_path / "backup", now=time.time_ns())
-    restore_backup(site.connect(), Keyspace(site.name), backup, source="backup", actor="test", now=time.time_ns())
+    site.lead_to(*[stray] * size, *[None] * (3 - size))
+    wait_until_refused(store, problem)
+    restore_into(stray, site, ours, tmp_path)
     wait_until(lambda: not store.freshness().problem, "the restore is followed")
     store.create_database("new")
-    assert site.open(stray).snapshot().database("new")
+    assert site.open().snapshot().database("new")

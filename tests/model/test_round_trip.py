@@ -139,6 +139,12 @@ def test_what_would_not_come_back_is_named_and_can_be_replaced_on_purpose(store,
     assert store.update_record("r", add_one, model=model).value["count"] == 1
 
 
+@pytest.mark.parametrize("time", ["00+00:00", "00.120Z", "00.120000000+02:00"])
+def test_a_time_may_be_spelled_differently(time):
+    record, model = record_of({"part": f"2026-01-01T00:00:{time}"}), holding(datetime)
+    assert datetime.fromisoformat(record.merge(record.parse(model))["part"]) == record.parse(model).part
+
+
 def test_an_error_names_only_the_first_fields():
     with pytest.raises(errors.RecordUnreadable, match=r"alter 'x+…', '0', '1', '2', '3' and 996 more of"):
         record_of(dict.fromkeys(["name", "x" * 999, *map(str, range(1000))], "a")).merge(Strict(name="b"))

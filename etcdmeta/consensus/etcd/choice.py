@@ -14,12 +14,15 @@ from functools import cache
 from etcdmeta.errors import AccessRefused, EtcdMetaError, Unavailable
 from etcdmeta.model.outages import ONE_ETCD_RULE, STRAY_RULE
 
+_IF_SILENT = "start the silent members; only if they are gone for good, leave them out of the endpoints"
+_IF_CONTESTED = "`etcdmeta node list` with the endpoints of each etcd shows which one is yours; stop the other one"
+_IF_STRAY = 'if that member has lost its data, see "One member has lost its data" in `etcdmeta help recovery`'
+
 
 class Content(Enum):
-    """What an etcd has under our cluster's name. The values are used in messages."""
+    """What an etcd has under our cluster's name. Each cluster is ours while the process does not know its id."""
 
     OURS = "has a cluster of this name"
-    """Each cluster counts while the process does not know the id of its own."""
     OTHER = "has another cluster of this name"
     NOTHING = "does not have the cluster"
 
@@ -31,48 +34,30 @@ Finding = Content | EtcdMetaError
 class Choice:
     """``etcd_id``: the etcd to follow; 0 for none. ``ids``: the etcd of each endpoint that has answered.
 
-    ``rejected``: the etcds that have answered beside the one that was followed. ``tie``: why none can be chosen.
+    ``problem``: why none of those can be followed. ``is_contested``: because several have answered.
     """
 
     etcd_id: int = 0
     ids: Mapping[str, int] = field(default_factory=dict)
-    rejected: frozenset[int] = frozenset()
-    tie: str = ""
+    problem: str = ""
+    is_contested: bool = False
 
     def find_refusal(self, endpoint: str, etcd_id: int = 0) -> Unavailable | None:
         """The error if the endpoint must not be used. ``etcd_id``: from a response that is newer than ``ids``."""
         etcd_id = etcd_id or self.ids.get(endpoint, 0)
         if etcd_id in (0, self.etcd_id):
             return None
-        if self.tie:
-            remedy = "stop the etcd that does not belong there, or give only the members of the other as endpoints"
-            return Unavailable(self.tie, value=",".join(self.ids), rule=ONE_ETCD_RULE, remedy=remedy)
-        return Unavailable(
-            f"{endpoint} belongs to another etcd (id {etcd_id:x}, and not {self.etcd_id:x})",
-            value=endpoint,
-            rule=STRAY_RULE,
-            remedy="stop that etcd, and follow `etcdmeta help recovery`",
-        )
-
-    def find_founding_refusal(self, endpoints: Sequence[str]) -> Unavailable | None:
-        """The error for a tie, and if only few endpoints answer. They cannot show that they are the right etcd."""
-        if self.tie and self.ids:
-            return self.find_refusal(next(iter(self.ids)))
-        silent = [endpoint for endpoint in endpoints if endpoint not in self.ids]
-        if not len(endpoints) / 2 < len(silent) < len(endpoints):
-            return None
-        return Unavailable(
-            f"no new cluster is created while {', '.join(silent)} do not answer, because they may have the cluster",
-            value=",".join(silent),
-            rule="a member that has lost its data can answer as an empty etcd of its own",
-            remedy="start these members; if they are gone for good, remove them from the endpoints",
-        )
+        if self.problem:
+            remedy = _IF_CONTESTED if self.is_contested else _IF_SILENT
+            return Unavailable(self.problem, value=endpoint, rule=ONE_ETCD_RULE, remedy=remedy)
+        message = f"{endpoint} belongs to another etcd (id {etcd_id:x}, and not {self.etcd_id:x})"
+        return Unavailable(message, value=endpoint, rule=STRAY_RULE, remedy=_IF_STRAY)
 
 
 def choose_etcd(
-    last: Choice, ids: Mapping[str, int], look: Callable[[str], Finding], *, silent: int, has_seen_cluster: bool
+    last: Choice, ids: Mapping[str, int], silent: Sequence[str], look: Callable[[str], Finding], *, knows_cluster: bool
 ) -> Choice:
-    """``silent``: the number of endpoints without an answer. ``look``: asks one for our cluster, only where needed."""
+    """``look``: asks an endpoint for our cluster; it is called only where needed. ``knows_cluster``: by its id."""
     members: dict[int, list[str]] = {}
     for endpoint, etcd_id in ids.items():
         members.setdefault(etcd_id, []).append(endpoint)
@@ -87,33 +72,32 @@ def choose_etcd(
         return finding
 
     def may_have_cluster(etcd_id: int) -> bool:
-        return find(etcd_id) not in (Content.OTHER, Content.NOTHING) and not isinstance(find(etcd_id), AccessRefused)
+        return find(etcd_id) not in (Content.OTHER, Content.NOTHING)
 
-    def is_stray(etcd_id: int) -> bool:
-        """Otherwise it may have replaced our etcd, which only its followers can notice."""
-        return find(etcd_id) is not Content.OURS if etcd_id in last.rejected else find(etcd_id) is Content.OTHER
+    def describe() -> str:
+        return "; ".join(f"the etcd at {', '.join(members[each])} {_describe(find(each))}" for each in members)
 
-    def follow(etcd_id: int) -> Choice:
-        return Choice(etcd_id, ids, (last.rejected | members.keys()) - {etcd_id})
-
-    def refuse(situation: str) -> Choice:
-        parts = (f"the one at {', '.join(members[etcd_id])} {_describe(find(etcd_id))}" for etcd_id in members)
-        return Choice(0, ids, tie=f"{situation}: {'; '.join(parts)}")
-
-    if not members or (last.tie and len(ids) < silent):  # An outage of one side decides nothing.
+    home = last.etcd_id if knows_cluster else 0
+    # With half of the endpoints, an etcd may get a new cluster, but it does not take over a known one.
+    are_few = len(ids) < len(silent) + knows_cluster
+    if not members or (are_few and last.is_contested):  # An outage of one side decides nothing.
         return replace(last, ids=ids)
-    if silent and last.etcd_id not in members and all(map(is_stray, members)):
-        return replace(last, ids=ids) if last.etcd_id else refuse("the cluster's etcd does not answer")
+    if are_few and home not in members:
+        has_cluster = Content.OURS in map(find, members) if home else any(map(may_have_cluster, members))
+        if not has_cluster:
+            return Choice(home, ids, f"there is no answer from {', '.join(silent)}; {describe()}")
     if len(members) == 1:
-        return follow(*members)
+        return Choice(next(iter(members)), ids)
     if last.etcd_id in members and may_have_cluster(last.etcd_id):
-        return follow(last.etcd_id)
+        return Choice(last.etcd_id, ids)
     candidates = list(filter(may_have_cluster, members))
-    if len(candidates) == 1:
-        return follow(*candidates)
-    if not candidates and has_seen_cluster and last.etcd_id in members:  # a recovery deletes the cluster for a moment
-        return follow(last.etcd_id)
-    return refuse(f"the endpoints lead to {len(members)} different etcds")
+    # An etcd that refuses the user is followed only if no other one can be, so that its error is shown.
+    candidates = [each for each in candidates if not isinstance(find(each), AccessRefused)] or candidates
+    if len(candidates) == 1 and (home not in members or find(candidates[0]) is Content.OURS):
+        return Choice(candidates[0], ids)
+    if home in members:  # A recovery deletes the cluster for a moment.
+        return Choice(home, ids)
+    return Choice(0, ids, f"the endpoints lead to {len(members)} different etcds: {describe()}", is_contested=True)
 
 
 def _describe(finding: Finding) -> str:

@@ -202,8 +202,6 @@ class EtcdStrategy(Strategy):
         """
         self._transport.check_usable()
         request = encode_transaction(txn)
-        if txn.founds_cluster:
-            self._transport.guard.check_founding(deadline)
         endpoint = self._transport.ready_member(deadline)
         try:
             response = self._transport.call(endpoint, "txn", request, deadline, repeatable=False)

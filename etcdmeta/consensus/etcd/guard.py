@@ -105,14 +105,6 @@ class EtcdGuard:
         if refusal := self.choice.find_refusal(endpoint, etcd_id):
             raise refusal
 
-    def check_founding(self, deadline: float) -> None:
-        """Raises `Unavailable` if a new cluster could end up in a stray that has answered before the real members."""
-        endpoints = self._members.endpoints
-        if len(endpoints) > 1:
-            self._wait_for_survey(deadline, may_have_begun=False)
-            if refusal := self.choice.find_founding_refusal(endpoints):
-                raise refusal
-
     def look_for_cluster(self, endpoint: str) -> Finding:
         """Asks only this member, because an etcd without a majority must not lose its cluster to a stray."""
         if not self.cluster_key:
@@ -187,9 +179,9 @@ class EtcdGuard:
         else:
             ids = self._read_ids(trusted, ids)
         ids = {endpoint: ids[endpoint] for endpoint in endpoints if endpoint in ids}
-        silent = len(endpoints) - len(ids)
+        silent = [endpoint for endpoint in endpoints if endpoint not in ids]
         ids |= self._find_saved_etcd(ids)
-        return choose_etcd(last, ids, self.look_for_cluster, silent=silent, has_seen_cluster=bool(self._cluster_id))
+        return choose_etcd(last, ids, silent, self.look_for_cluster, knows_cluster=bool(self._cluster_id))
 
     def _find_saved_etcd(self, ids: Mapping[str, int]) -> dict[str, int]:
         """Its members count only if the endpoints lead to another etcd, to which the cluster has not been moved."""
@@ -227,6 +219,6 @@ class EtcdGuard:
 
     def _adopt(self, choice: Choice) -> None:
         last, self.choice, self._has_surveyed = self.choice, choice, True
-        for endpoint in () if choice.tie else choice.ids:  # A tie needs no warning, because each call fails with it.
+        for endpoint in () if choice.problem else choice.ids:  # That needs no warning, because each call fails.
             if (refusal := choice.find_refusal(endpoint)) and str(refusal) != str(last.find_refusal(endpoint)):
                 log.warning("%s, so it is not used; %s", refusal.message, refusal.remedy)
