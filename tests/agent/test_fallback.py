@@ -52,8 +52,8 @@ class AgentGroup:
         self._cluster = LocalCluster()
         self.peers: list[Peer] = []
 
-    def add_peer(self) -> Peer:
-        link = LocalStrategy(self._cluster)
+    def add_peer(self, etcd: LocalCluster | None = None) -> Peer:
+        link = LocalStrategy(etcd or self._cluster)
         store = self._running.enter_context(MetaStore(link, timeout=TIMEOUT, follower=_FAST_FOLLOWER))
         store.wait_live()
         serving = self._running.enter_context(serve_agent(store, limits=Limits(heartbeat=0.1)))
@@ -147,6 +147,15 @@ def test_a_peer_without_etcd_is_not_followed(group: AgentGroup) -> None:
     for peer in group.peers:
         peer.link.reconnect()
     wait_live(agent.store)
+
+
+def test_a_peer_of_another_cluster_is_not_followed(group: AgentGroup) -> None:
+    group.add_peer(LocalCluster()).store.init_cluster()
+    agent = group.add_agent(connected=True)
+    agent.store.init_cluster()
+    agent.link.disconnect()
+    with pytest.raises(errors.Unavailable, match="has another cluster"):
+        agent.fallback.watch(b"", b"", from_revision=1, endpoint=PEERS_ENDPOINT)
 
 
 def test_with_a_reachable_etcd_no_peer_is_used(group: AgentGroup) -> None:

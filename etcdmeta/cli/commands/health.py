@@ -17,6 +17,7 @@ from etcdmeta.cli.runtime.exit_codes import find_verdict_exit_code
 from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession
 from etcdmeta.model.byte_sizes import parse_size
 from etcdmeta.model.names import pluralize
+from etcdmeta.model.outages import ONE_ETCD_RULE, STRAY_RULE
 from etcdmeta.report.advice import CHECK_ETCD
 from etcdmeta.report.cluster_health import ClusterHealth
 from etcdmeta.report.health_check import collect_health
@@ -82,7 +83,8 @@ def _format_facts(found: ClusterHealth) -> Iterator[str]:
         yield f"cluster {cache.cluster_id}"
     else:
         yield "cluster unknown" if math.isinf(cache.age) else "no cluster"
-    yield f"{found.running} of {len(found.members)} endpoints answer"
+    refused = sum(error.rule in (ONE_ETCD_RULE, STRAY_RULE) for error in found.problems.values())
+    yield f"{found.running + refused} of {len(found.members)} endpoints answer"
     if math.isinf(cache.age) and cache.cluster_id is None:
         yield "cache empty"
     else:
