@@ -12,7 +12,6 @@ from etcdmeta.commands.base import Command
 from etcdmeta.commands.group import DeleteShardGroup
 from etcdmeta.commands.query import CreateContinuousQuery
 from etcdmeta.commands.shard import RemoveOwner
-from etcdmeta.commands.subscription import CreateSubscription
 from etcdmeta.errors import PermissionDenied, PolicyNotFound
 from etcdmeta.influxql.clauses import Measurement
 from etcdmeta.model.entities import User
@@ -103,11 +102,6 @@ class Statement:
     @property
     def deletes_points(self) -> bool:
         return isinstance(self.action, DataAccess) and self.action.name in ("DELETE", "DROP SERIES", "DROP MEASUREMENT")
-
-    @property
-    def has_secret(self) -> bool:
-        action = self.action
-        return action.has_token if isinstance(action, CreateSubscription) else isinstance(action, NewPassword)
 
     def authorize(self, user: User, snapshot: Snapshot) -> None:
         """Raises `PermissionDenied`, with InfluxDB's message."""

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from etcdmeta.copies.copying import Copying, CopyJob
 from etcdmeta.store import MetaStore
-from etcdmeta.testing.transfers import DirectoryTransfer
+from tests.rigs.transfers import DirectoryTransfer
 
 
 async def print_and_wait(_job: CopyJob, _done: int) -> None:

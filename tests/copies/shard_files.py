@@ -7,8 +7,8 @@ from etcdmeta.model.entities import Liveness
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Delete, Put
-from etcdmeta.testing.transfers import CHUNK_BYTES, DirectoryTransfer, checksum
 from tests.rigs.parts import PartsRig
+from tests.rigs.transfers import CHUNK_BYTES, DirectoryTransfer, checksum
 from tests.rigs.waiting import TIMEOUT
 
 

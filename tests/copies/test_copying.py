@@ -26,7 +26,6 @@ from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Delete, Put
 from etcdmeta.store import Fence, SystemClock
-from etcdmeta.testing.transfers import DirectoryTransfer
 from tests.copies.shard_files import (
     CopyGate,
     copying_node,
@@ -38,6 +37,7 @@ from tests.copies.shard_files import (
     write_shard_files,
 )
 from tests.rigs.lazy_functions import forgets_await
+from tests.rigs.transfers import DirectoryTransfer
 from tests.rigs.waiting import TIMEOUT
 from tests.store.conftest import runs_on
 from tests.store.worlds import World, etcd_world, new_deadline, wait_until

@@ -9,8 +9,8 @@ import pytest
 
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication import Gate
-from etcdmeta.testing.transfers import DirectoryTransfer
 from tests.copies.shard_files import copying_node, make_transfer, rig_with_files
+from tests.rigs.transfers import DirectoryTransfer
 
 
 @pytest.mark.parametrize(

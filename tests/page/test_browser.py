@@ -22,11 +22,11 @@ from etcdmeta.model.times import format_time
 from etcdmeta.store import MetaStore
 from etcdmeta.store.operations import ACTING_FOR
 from etcdmeta.testing.proxy import Proxy
-from etcdmeta.testing.transfers import DirectoryTransfer
 from tests.agent.disks import Disk
 from tests.docs.pages import CommandLine
 from tests.page.viewers import SECONDS, Page, create_groups, request, run
 from tests.report.reported_sizes import report_sizes
+from tests.rigs.transfers import DirectoryTransfer
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("chromium")]
 

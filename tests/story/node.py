@@ -16,7 +16,7 @@ from pathlib import Path
 
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.copies.copying import Copying, CopyJob
-from etcdmeta.testing.transfers import CHUNK_BYTES, DirectoryTransfer
+from tests.rigs.transfers import CHUNK_BYTES, DirectoryTransfer
 
 TTL_SECONDS = 60.0
 """Long enough that on a busy machine no live node is considered down."""

@@ -29,7 +29,7 @@ from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.times import parse_time
 from etcdmeta.records import keys
 from etcdmeta.store import MetaStore
-from etcdmeta.testing.transfers import CHUNK_BYTES, checksum
+from tests.rigs.transfers import CHUNK_BYTES, checksum
 from tests.services.applying.plans import SnapshotHistory, count_serving
 from tests.store.worlds import HOUR, wait_until
 from tests.story.command_runner import CommandRunner, check_pages

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from etcdmeta.copies.copying import CopyJob, CopySource
-from etcdmeta.testing.transfers import DirectoryTransfer
+from tests.rigs.transfers import DirectoryTransfer
 
 
 def write_files(folder, files):
