@@ -46,7 +46,9 @@ class Site(ExitStack):
             files = {"cacert": str(tls.ca), "cert": str(tls.cert), "key": str(tls.key)}
             self.login = {"user": "ann", "password": PASSWORD, **files}
 
-    def start_stray(self):
+    def start_stray(self, *, alone=False):
+        for member in self.etcd.members if alone else ():
+            member.kill()
         self.etcd.members[0].stop()  # It hands over its leadership, which spares an election.
         address, directory, tls = self.etcd.members[0].address, self.directory / "stray", self.etcd.tls
         command = [
@@ -65,7 +67,8 @@ class Site(ExitStack):
         self.callback(self.process.kill)
         self.process.start()
         self.process.wait_until_serving(new_deadline())
-        self.etcd.wait_until_serving(1, 2)
+        if not alone:
+            self.etcd.wait_until_serving(1, 2)
 
     def on_stray(self, *words, stdin="", credentials=None):
         etcdctl, tls = self.etcd.binaries.etcdctl, self.etcd.tls
@@ -181,3 +184,20 @@ def test_a_stray_that_refuses_the_user_is_left_out(etcd_binaries, tmp_path):
             with site.open(order) as store:
                 store.create_database(position)
             running.drop_database(position)
+
+
+@pytest.mark.long
+def test_a_recovery_into_the_only_etcd_that_answers_needs_its_endpoint(etcd_binaries, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with Site(etcd_binaries, tmp_path) as site, site.node("node") as node:
+        node.store.create_database("kept")
+        site.start_stray(alone=True)
+        wait_until(lambda: "does not have the cluster" in str(node.store.freshness().problem), "the node refuses")
+        refused = site.cli((0, 1, 2), "cluster", "recover", "--yes", "--agent", node.address, "--timeout", "2s")
+        assert (refused.code, site.on_stray("get", "", "--from-key")) == (5, "")
+
+        recovered = site.cli([0], "cluster", "recover", "--yes", "--agent", node.address)
+        assert recovered.code == 0, recovered.err
+        wait_until(lambda: node.store.freshness().problem is None, "the node follows")
+        node.store.create_database("new")
+        assert {"kept", "new"} <= set(site.cli((0, 1, 2), "db", "list").out.split())

@@ -15,7 +15,7 @@ from etcdmeta.errors import AccessRefused, EtcdMetaError, Unavailable
 from etcdmeta.model.outages import ONE_ETCD_RULE, STRAY_RULE
 
 _IF_SILENT = "start the silent members; only if they are gone for good, leave them out of the endpoints"
-_IF_CONTESTED = "`etcdmeta node list` with the endpoints of each etcd shows which one is yours; stop the other one"
+_IF_CONTESTED = "find out which etcd is yours, as `etcdmeta help faults` describes, and stop the other one"
 _IF_STRAY = 'if that member has lost its data, see "One member has lost its data" in `etcdmeta help recovery`'
 
 
