@@ -17,7 +17,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store.listeners import seconds_until
 from etcdmeta.store.operations import Outcome
 from etcdmeta.store.preparation import before_commit
-from etcdmeta.store.turns import repeat_in_turn
+from etcdmeta.store.record_retries import repeat_in_turn
 
 if TYPE_CHECKING:
     from etcdmeta.commands import catalog

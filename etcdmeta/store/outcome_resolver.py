@@ -20,7 +20,7 @@ from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
-from etcdmeta.records.transaction import Compare, Put, Read, ReadResult, Transaction
+from etcdmeta.records.transaction import Compare, Put, Read, ReadResult, Transaction, TxnResult
 from etcdmeta.store.commit_requests import CommitRequest
 from etcdmeta.store.ledger import (
     MAX_ACTOR_LENGTH,
@@ -67,40 +67,45 @@ class OutcomeResolver:
             for key, operation in zip(request.ledger_keys(), request.operations, strict=True)
         ]
         created_at = snapshot.cluster.create_revision if snapshot.cluster else 0
-        cluster = Compare.create_revision(self._keyspace.absolute(keys.CLUSTER), created_at) if created_at else None
+        cluster = Compare.create_revision(self._keyspace.absolute(keys.CLUSTER), created_at)
         txn = void_all = _void_missing_entries(voids, [False] * len(voids), cluster)
         deadline = max(map(resolution_deadline, requests))
-        problem: Exception = Unavailable("there was no time left to ask etcd")
-        failures = 0
-        while not self._closing.is_set() and time.monotonic() < deadline:
-            try:
-                attempt_deadline = min(deadline, time.monotonic() + find_attempt_timeout(failures))
-                result = self._strategy.transact(txn, deadline=attempt_deadline)
-            except (Ambiguous, Unavailable) as error:
-                if isinstance(error, Unavailable):
-                    # Waits while etcd is slow or elects a leader, and raises if there is no connection.
-                    self._strategy.read(voids[0][0], deadline=deadline, keys_only=True)
-                elif error.refusal is not None:
-                    raise error.refusal from error
-                problem = error
-                failures += 1
-                delay = backoff_delay(failures, random.random(), first=0.02, maximum=1.0)
-                self._closing.wait(min(delay, max(0.0, deadline - time.monotonic())))
-                continue
+        while True:
+            result = self._send_until_answered(txn, deadline)
             if result.succeeded and txn is void_all:
                 revision = result.header.revision
                 entries = [_void_entry(operation, revision) for r in requests for operation in r.operations]
                 return _split_by_request(entries, requests)
             if result.succeeded:
                 txn = void_all  # every operation has an entry now, so this fails and reads them all
-            elif all(found := result.reads[: len(voids)]):
+                continue
+            *found, cluster_kvs = result.reads
+            if all(found):
                 return _split_by_request([decode_entry(kvs[0]) for kvs in found], requests)
-            elif cluster and [kv.create_revision for kv in result.reads[-1]] != [created_at]:
+            if created_at and not (cluster_kvs and cluster_kvs[0].create_revision == created_at):
                 # This may be a stray etcd. The one that has committed the transaction can still return.
                 raise Unavailable("the etcd that answers does not have the cluster to which the change was sent")
-            else:
-                # Another process has just declared some of these operations void. Void the others, too.
-                txn = _void_missing_entries(voids, [bool(kvs) for kvs in found], cluster)
+            # Another process has just declared some of these operations void. Void the others, too.
+            txn = _void_missing_entries(voids, [bool(kvs) for kvs in found], cluster)
+
+    def _send_until_answered(self, txn: Transaction, deadline: float) -> TxnResult:
+        """Raises the last problem at the deadline, and if the store closes."""
+        problem: Exception = Unavailable("there was no time left to ask etcd")
+        failures = 0
+        while not self._closing.is_set() and time.monotonic() < deadline:
+            try:
+                attempt_deadline = min(deadline, time.monotonic() + find_attempt_timeout(failures))
+                return self._strategy.transact(txn, deadline=attempt_deadline)
+            except (Ambiguous, Unavailable) as error:
+                if isinstance(error, Unavailable):
+                    # Waits while etcd is slow or elects a leader, and raises if there is no connection.
+                    self._strategy.read(txn.reads[0].key, deadline=deadline, keys_only=True)
+                elif error.refusal is not None:
+                    raise error.refusal from error
+                problem = error
+                failures += 1
+                delay = backoff_delay(failures, random.random(), first=0.02, maximum=1.0)
+                self._closing.wait(min(delay, max(0.0, deadline - time.monotonic())))
         raise problem
 
     def read_attempt(self, request: CommitRequest) -> tuple[HistoryEntry, ...]:
@@ -194,18 +199,17 @@ def is_own_void(request: CommitRequest, entries: Sequence[HistoryEntry]) -> bool
 
 
 def _void_missing_entries(
-    voids: Sequence[tuple[bytes, bytes]], exists: Sequence[bool], cluster: Compare | None
+    voids: Sequence[tuple[bytes, bytes]], exists: Sequence[bool], cluster: Compare
 ) -> Transaction:
-    """If none of the missing ledger entries exists, put them all as void; otherwise read all entries.
+    """If none of the missing ledger entries exists, put them all as void; otherwise read all entries, and the cluster.
 
-    ``voids``: key and value of each entry. ``cluster``: must hold, too; its key is read last.
+    ``voids``: key and value of each entry. ``cluster``: must hold, too, unless there was no cluster yet.
     """
     missing = [void for void, found in zip(voids, exists, strict=True) if not found]
-    further = [cluster] if cluster else []
     return Transaction(
-        (*(Compare.absent(key) for key, _ in missing), *further),
+        (*(Compare.absent(key) for key, _ in missing), *([cluster] if cluster.number else [])),
         tuple(Put(key, value) for key, value in missing),
-        (*(Read(key) for key, _ in voids), *(Read(compare.key) for compare in further)),
+        (*(Read(key) for key, _ in voids), Read(cluster.key)),
     )
 
 

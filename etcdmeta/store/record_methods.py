@@ -18,7 +18,7 @@ from etcdmeta.model.round_trip import is_unchanged, to_plain_json
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store.operations import Outcome
 from etcdmeta.store.preparation import before_commit
-from etcdmeta.store.turns import repeat_in_turn
+from etcdmeta.store.record_retries import repeat_in_turn
 
 if TYPE_CHECKING:
     from etcdmeta.commands import catalog as commands

@@ -55,3 +55,14 @@ def test_choice(process, etcds, findings, expected):
     choice = choose_etcd(last, ids, sorted(named.keys() - ids), look.__getitem__, knows_cluster=knows_cluster)
     assert choice.etcd_id == expected
     assert [name for name in named if choice.find_refusal(name)] == [name for name in ids if ids[name] != expected]
+
+
+@pytest.mark.parametrize("knows_cluster", [False, True])
+def test_an_etcd_that_could_not_be_read_is_not_preferred_later(knows_cluster):
+    def choose(last, ids, first):
+        look = {"a": first, "b": HAS, "c": HAS}.__getitem__
+        return choose_etcd(last, ids, sorted({*"abc"} - ids.keys()), look, knows_cluster=knows_cluster)
+
+    alone = choose(Choice(), {"a": STRAY}, REFUSED)
+    assert choose(alone, {"a": STRAY, "b": OURS, "c": OURS}, REFUSED).etcd_id == OURS
+    assert choose(alone, {"a": STRAY}, EMPTY).find_refusal("a")

@@ -211,6 +211,7 @@ def test_a_lost_response_is_not_settled_in_another_etcd(site, ours, stray, monke
     assert keys_in(stray, site) == []
 
 
+@pytest.mark.long
 def test_a_frozen_endpoint_does_not_keep_a_stray_from_being_found(site, ours, stray, proxy_factory, monkeypatch):
     monkeypatch.undo()  # the default times
     site.lead_to(stray, ours, None)

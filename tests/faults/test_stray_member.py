@@ -21,7 +21,7 @@ from etcdmeta.testing.stores import make_certificates
 from tests.cli.conftest import CliResult
 from tests.store.worlds import TIMEOUT, new_deadline, wait_until
 
-pytestmark = pytest.mark.xdist_group("stray-member")
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("stray-member")]
 
 PASSWORD = "correct-horse"
 POSITIONS = {"first": (0, 1, 2), "middle": (1, 0, 2), "last": (1, 2, 0)}
@@ -102,7 +102,7 @@ def _patient_surveys():
         yield
 
 
-@pytest.fixture(scope="module", params=["plain", pytest.param("secure", marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=["plain", "secure"])
 def site(request, etcd_binaries, tmp_path_factory):
     with Site(etcd_binaries, tmp_path_factory.mktemp("stray"), is_secure=request.param == "secure") as site:
         with site.open() as store:
@@ -153,7 +153,6 @@ def test_a_name_that_no_etcd_has_is_not_advised_to_be_initialised(site):
     assert (reports[-1].code, "cluster init" in reports[-1].out + reports[-1].err) == (11, False)
 
 
-@pytest.mark.long
 def test_nodes_with_one_endpoint_stay_with_their_etcd_when_it_becomes_a_stray(etcd_binaries, tmp_path):
     def has_saved_members(name):
         file = tmp_path / name / "members.json"
@@ -172,7 +171,6 @@ def test_nodes_with_one_endpoint_stay_with_their_etcd_when_it_becomes_a_stray(et
         assert has_saved_members("running")
 
 
-@pytest.mark.long
 def test_a_stray_that_refuses_the_user_is_left_out(etcd_binaries, tmp_path):
     with Site(etcd_binaries, tmp_path, is_secure=True) as site, site.open() as running:
         running.init_cluster()
@@ -186,7 +184,6 @@ def test_a_stray_that_refuses_the_user_is_left_out(etcd_binaries, tmp_path):
             running.drop_database(position)
 
 
-@pytest.mark.long
 def test_a_recovery_into_the_only_etcd_that_answers_needs_its_endpoint(etcd_binaries, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with Site(etcd_binaries, tmp_path) as site, site.node("node") as node:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from functools import cache
 
 from etcdmeta.errors import AccessRefused, EtcdMetaError, Unavailable
 from etcdmeta.model.outages import ONE_ETCD_RULE, STRAY_RULE
@@ -35,12 +34,14 @@ class Choice:
     """``etcd_id``: the etcd to follow; 0 for none. ``ids``: the etcd of each endpoint that has answered.
 
     ``problem``: why none of those can be followed. ``is_contested``: because several have answered.
+    ``is_tentative``: the etcd could not be read, so the next choice does not prefer it.
     """
 
     etcd_id: int = 0
     ids: Mapping[str, int] = field(default_factory=dict)
     problem: str = ""
     is_contested: bool = False
+    is_tentative: bool = False
 
     def find_refusal(self, endpoint: str, etcd_id: int = 0) -> Unavailable | None:
         """The error if the endpoint must not be used. ``etcd_id``: from a response that is newer than ``ids``."""
@@ -54,50 +55,76 @@ class Choice:
         return Unavailable(message, value=endpoint, rule=STRAY_RULE, remedy=_IF_STRAY)
 
 
-def choose_etcd(
-    last: Choice, ids: Mapping[str, int], silent: Sequence[str], look: Callable[[str], Finding], *, knows_cluster: bool
-) -> Choice:
-    """``look``: asks an endpoint for our cluster; it is called only where needed. ``knows_cluster``: by its id."""
-    members: dict[int, list[str]] = {}
-    for endpoint, etcd_id in ids.items():
-        members.setdefault(etcd_id, []).append(endpoint)
+class _Etcds:
+    """The etcds that have answered. Each is asked for our cluster only if that is needed, and only once."""
 
-    @cache
-    def find(etcd_id: int) -> Finding:
+    def __init__(self, ids: Mapping[str, int], look: Callable[[str], Finding]) -> None:
+        self.members = {etcd_id: [name for name in ids if ids[name] == etcd_id] for etcd_id in ids.values()}
+        self._look = look
+        self._findings: dict[int, Finding] = {}
+
+    def find(self, etcd_id: int) -> Finding:
+        if etcd_id not in self._findings:
+            self._findings[etcd_id] = self._ask(self.members[etcd_id])
+        return self._findings[etcd_id]
+
+    def may_have_cluster(self, etcd_id: int) -> bool:
+        return self.find(etcd_id) not in (Content.OTHER, Content.NOTHING)
+
+    def was_unreadable(self, etcd_id: int) -> bool:
+        return isinstance(self._findings.get(etcd_id), EtcdMetaError)
+
+    def describe(self) -> str:
+        parts = (f"the etcd at {', '.join(names)} {_describe(self.find(each))}" for each, names in self.members.items())
+        return "; ".join(parts)
+
+    def _ask(self, endpoints: Sequence[str]) -> Finding:
         finding: Finding = Content.NOTHING
-        for endpoint in members[etcd_id]:  # One member may lag, or fail.
-            if (answer := look(endpoint)) in (Content.OURS, Content.OTHER):
+        for endpoint in endpoints:  # One member may lag, or fail.
+            if (answer := self._look(endpoint)) in (Content.OURS, Content.OTHER):
                 return answer
             finding = answer if finding is Content.NOTHING else finding
         return finding
 
-    def may_have_cluster(etcd_id: int) -> bool:
-        return find(etcd_id) not in (Content.OTHER, Content.NOTHING)
 
-    def describe() -> str:
-        return "; ".join(f"the etcd at {', '.join(members[each])} {_describe(find(each))}" for each in members)
-
-    home = last.etcd_id if knows_cluster else 0
+def choose_etcd(
+    last: Choice, ids: Mapping[str, int], silent: Sequence[str], look: Callable[[str], Finding], *, knows_cluster: bool
+) -> Choice:
+    """Returns the next choice. ``look`` asks an endpoint for our cluster. ``knows_cluster``: the process has its id."""
     # With half of the endpoints, an etcd may get a new cluster, but it does not take over a known one.
     are_few = len(ids) < len(silent) + knows_cluster
-    if not members or (are_few and last.is_contested):  # An outage of one side decides nothing.
+    if not ids or (are_few and last.is_contested):  # An outage of one side decides nothing.
         return replace(last, ids=ids)
-    if are_few and home not in members:
-        has_cluster = Content.OURS in map(find, members) if home else any(map(may_have_cluster, members))
-        if not has_cluster:
-            return Choice(home, ids, f"there is no answer from {', '.join(silent)}; {describe()}")
-    if len(members) == 1:
-        return Choice(next(iter(members)), ids)
-    if last.etcd_id in members and may_have_cluster(last.etcd_id):
-        return Choice(last.etcd_id, ids)
-    candidates = list(filter(may_have_cluster, members))
+    etcds, current = _Etcds(ids, look), 0 if last.is_tentative else last.etcd_id
+    home = current if knows_cluster else 0
+    if are_few and not _may_follow_few(etcds, home):
+        return Choice(home, ids, f"there is no answer from {', '.join(silent)}; {etcds.describe()}")
+    if chosen := _pick(etcds, current, home):
+        return Choice(chosen, ids, is_tentative=chosen != current and etcds.was_unreadable(chosen))
+    problem = f"the endpoints lead to {len(etcds.members)} different etcds: {etcds.describe()}"
+    return Choice(0, ids, problem, is_contested=True)
+
+
+def _may_follow_few(etcds: _Etcds, home: int) -> bool:
+    """``home``: the etcd in which the process has seen its cluster, or 0. It is left only for a sure find."""
+    if home:
+        return home in etcds.members or Content.OURS in map(etcds.find, etcds.members)
+    return any(map(etcds.may_have_cluster, etcds.members))
+
+
+def _pick(etcds: _Etcds, current: int, home: int) -> int:
+    """Returns 0 if the answers do not decide."""
+    if len(etcds.members) == 1:
+        return next(iter(etcds.members))
+    if current in etcds.members and etcds.may_have_cluster(current):
+        return current
+    candidates = list(filter(etcds.may_have_cluster, etcds.members))
     # An etcd that refuses the user is followed only if no other one can be, so that its error is shown.
-    candidates = [each for each in candidates if not isinstance(find(each), AccessRefused)] or candidates
-    if len(candidates) == 1 and (home not in members or find(candidates[0]) is Content.OURS):
-        return Choice(candidates[0], ids)
-    if home in members:  # A recovery deletes the cluster for a moment.
-        return Choice(home, ids)
-    return Choice(0, ids, f"the endpoints lead to {len(members)} different etcds: {describe()}", is_contested=True)
+    candidates = [each for each in candidates if not isinstance(etcds.find(each), AccessRefused)] or candidates
+    only = candidates[0] if len(candidates) == 1 else 0
+    if home in etcds.members:  # A recovery deletes the cluster for a moment.
+        return only if only and etcds.find(only) is Content.OURS else home
+    return only
 
 
 def _describe(finding: Finding) -> str:

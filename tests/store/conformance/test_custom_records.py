@@ -139,7 +139,7 @@ def test_an_update_that_fails_or_changes_nothing_commits_nothing(world, store):
 @runs_on("local")
 def test_an_update_that_always_loses_ends(store, monkeypatch):
     seconds_left = iter([3, 2, 1, 0])
-    monkeypatch.setattr("etcdmeta.store.turns.seconds_until", lambda _: next(seconds_left))
+    monkeypatch.setattr("etcdmeta.store.record_retries.seconds_until", lambda _: next(seconds_left))
 
     def overtaken(_):
         store.execute(SetRecord.of("r", "faster"))
