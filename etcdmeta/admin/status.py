@@ -10,6 +10,7 @@ from etcdmeta.admin.operator import ASK_SECONDS, uses_agents
 from etcdmeta.backup.create import read_metadata
 from etcdmeta.backup.document import write_document
 from etcdmeta.cache.metadata import select_databases
+from etcdmeta.model.byte_sizes import AnySize, to_size_setting
 from etcdmeta.model.health import Health
 from etcdmeta.report.cluster_health import MAX_CACHE_AGE_SECONDS, ClusterHealth
 from etcdmeta.report.etcd_warnings import DEFAULT_QUOTA_BYTES
@@ -47,18 +48,19 @@ def health(
     store: MetaStore,
     *,
     timeout: float = ASK_SECONDS,
-    quota: int = DEFAULT_QUOTA_BYTES,
+    quota: AnySize = DEFAULT_QUOTA_BYTES,
     lenient: bool = False,
     any_version: bool = False,
 ) -> HealthReport:
     """Check etcd, the local cache, the nodes and the shards. An etcd that does not answer is a verdict, not an error.
 
-    ``quota``: etcd's quota in bytes, for members that do not report theirs.
+    ``quota``: etcd's quota, such as ``"8GiB"``, for members that do not report theirs.
     ``lenient``: only ask whether etcd and the nodes run, and every shard is served. Other troubles become warnings.
     ``any_version``: accept an etcd release with known defects.
     Raises `AccessRefused` and `SchemaTooNew`.
     """
     check_seconds(timeout)
+    quota = to_size_setting(quota) or 0
     found, troubles = collect_health(
         store, are_agents=uses_agents(store), timeout=timeout, quota=quota, any_version=any_version, lenient=lenient
     )

@@ -37,7 +37,7 @@ from etcdmeta.cache.metadata import ClusterMetadata, custom_records_of, load_met
 from etcdmeta.errors import EtcdMetaError, InvalidInput
 from etcdmeta.model.byte_sizes import MAX_SIZE
 from etcdmeta.model.custom_records import CLUSTER_SCOPE, CustomRecord, check_record_name, check_record_text
-from etcdmeta.model.durations import Duration
+from etcdmeta.model.durations import Duration, require_duration_unit
 from etcdmeta.model.entities import (
     ClusterRecord,
     ContinuousQuery,
@@ -132,6 +132,7 @@ Name = Annotated[
 _JsonText = Annotated[Name, BeforeValidator(_require_quoted_json)]
 _Time = Annotated[Time, BeforeValidator(_time_from_json)]
 _EventTime = Annotated[_Time, BeforeValidator(_refuse_zero)]
+_Duration = Annotated[GoDuration, BeforeValidator(require_duration_unit)]
 _Weight = Annotated[float, Field(ge=MIN_WEIGHT, le=MAX_WEIGHT, allow_inf_nan=False), BeforeValidator(_refuse_boolean)]
 _ShardCount = Annotated[int, Field(ge=0, le=MAX_SHARDS_PER_GROUP), BeforeValidator(_refuse_boolean)]
 _Size = Annotated[int, Field(ge=0, le=MAX_SIZE), BeforeValidator(_refuse_boolean)]
@@ -233,9 +234,9 @@ class DocumentPolicy:
 
     id: Id
     name: Name
-    duration: GoDuration
+    duration: _Duration
     duration_ns: int
-    shard_group_duration: GoDuration
+    shard_group_duration: _Duration
     shard_group_duration_ns: int
     replicas: Annotated[int, Field(ge=1)]
     subscriptions: _List[DocumentSubscription] = field(default_factory=list)
@@ -244,7 +245,7 @@ class DocumentPolicy:
     shard_size_bytes: _Size = 0
     max_size_bytes: _Size = 0
     node_selector: Mapping[str, str] = field(default_factory=dict)
-    move_after: GoDuration = _OFF
+    move_after: _Duration = _OFF
     move_to: Mapping[str, str] = field(default_factory=dict)
 
 

@@ -10,6 +10,7 @@ from typing import Any
 from etcdmeta.backup.document import ClusterDocument, DocumentDatabase, DocumentGroup, DocumentPolicy
 from etcdmeta.influxdb.importing import ID_LIMIT, Namer, check_address, check_destinations, check_user
 from etcdmeta.influxdb.rules import ProblemList, Rule
+from etcdmeta.model.byte_sizes import LEAST_WITHOUT_UNIT
 from etcdmeta.model.names import text_to_bytes
 from etcdmeta.model.retention import default_group_duration
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege, SubscriptionMode
@@ -74,6 +75,9 @@ class _Repair:
             check_destinations(subscription.destinations, f"{place}.destinations", self._problems)
         for index, group in enumerate(policy.groups):
             policy.groups[index] = self._group(group, f"{path}.groups[{index}]")
+        for key, size in (("shardSizeBytes", policy.shard_size_bytes), ("maxSizeBytes", policy.max_size_bytes)):
+            if 0 < size < LEAST_WITHOUT_UNIT:
+                self._problems.add(Rule.TINY_SIZE, f"{path}.{key}", f"it is only {size} B")
         if policy.shard_group_duration or policy.shard_group_duration_ns:
             return policy
         self._problems.add(Rule.GROUP_DURATION_UNSET, f"{path}.shardGroupDuration", "it is 0")

@@ -6,10 +6,9 @@ from collections.abc import Mapping
 from typing import ClassVar, Final
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
-from etcdmeta.commands.policy import describe_new_policy, describe_policy, new_policy
+from etcdmeta.commands.policy import DurationSetting, SizeSetting, describe_new_policy, describe_policy, new_policy
 from etcdmeta.errors import DatabaseExists
-from etcdmeta.model.byte_sizes import format_size_setting
-from etcdmeta.model.durations import Duration
+from etcdmeta.model.byte_sizes import describe_size_setting
 from etcdmeta.model.entities import Database
 from etcdmeta.model.labels import show_node_selector
 from etcdmeta.model.names import check_name
@@ -47,14 +46,14 @@ class CreateDatabase(Command):
 
     name: str
     policy: str | None = None
-    duration: Duration | None = None
+    duration: DurationSetting = None
     replicas: int | None = None
-    group_duration: Duration | None = None
+    group_duration: DurationSetting = None
     shards_per_group: int | None = None
-    shard_size: int | None = None
-    max_size: int | None = None
+    shard_size: SizeSetting = None
+    max_size: SizeSetting = None
     node_selector: Mapping[str, str] | None = None
-    move_after: Duration | None = None
+    move_after: DurationSetting = None
     move_to: Mapping[str, str] | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
@@ -125,8 +124,8 @@ class CreateDatabase(Command):
             (self.replicas, policy.replicas, f"replication factor {policy.replicas}"),
             (group_duration, policy.group_duration, f"shard group duration {policy.group_duration.influxql()}"),
             (self.shards_per_group, policy.shards_per_group, f"shards per group {policy.shards_per_group or 'auto'}"),
-            (self.shard_size, policy.shard_size, f"shard size {format_size_setting(policy.shard_size)}"),
-            (self.max_size, policy.max_size, f"max size {format_size_setting(policy.max_size)}"),
+            (self.shard_size, policy.shard_size, f"shard size {describe_size_setting(policy.shard_size)}"),
+            (self.max_size, policy.max_size, f"max size {describe_size_setting(policy.max_size)}"),
             (self.node_selector, policy.node_selector, f"node selector {show_node_selector(policy.node_selector)}"),
             (self.move_after, policy.move_after, f"move after {format_move_after(policy.move_after)}"),
             (self.move_to, policy.move_to, f"move to {show_node_selector(policy.move_to)}"),

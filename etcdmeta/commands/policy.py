@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final
+
+from pydantic import BeforeValidator, PlainValidator
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.commands.max_size_notices import describe_max_size
@@ -11,11 +13,11 @@ from etcdmeta.commands.node_selector_notices import describe_node_selector
 from etcdmeta.commands.shard_size_notices import describe_accepted_shards, describe_shard_size
 from etcdmeta.commands.tiering_notices import describe_tiering
 from etcdmeta.errors import InvalidInput, PolicyExists, ReplicationFactorTooLow
-from etcdmeta.model.byte_sizes import MAX_SIZE, format_size_setting
-from etcdmeta.model.durations import Duration
+from etcdmeta.model.byte_sizes import MAX_SIZE, describe_size_setting, to_size_setting
+from etcdmeta.model.durations import Duration, require_duration_unit
 from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.labels import check_labels, show_node_selector
-from etcdmeta.model.names import check_name, format_policy, format_size, pluralize
+from etcdmeta.model.names import check_name, format_policy, pluralize
 from etcdmeta.model.node_selector import NodeSelector
 from etcdmeta.model.retention import FOREVER, check_durations, normalise_group_duration
 from etcdmeta.model.shard_growth import list_oversized
@@ -29,6 +31,10 @@ from etcdmeta.records.codec import encode_name_ref, encode_record
 
 MAX_REPLICAS: Final = 2**32 - 1
 """The largest value that InfluxDB can store as ReplicaN."""
+
+# Only commands check the units. The records that they write are read back as they are.
+DurationSetting = Annotated[Duration | None, BeforeValidator(require_duration_unit)]
+SizeSetting = Annotated[int | None, PlainValidator(to_size_setting)]
 
 
 class CreatePolicy(Command):
@@ -63,15 +69,15 @@ class CreatePolicy(Command):
 
     database: str
     name: str
-    duration: Duration
+    duration: Annotated[Duration, BeforeValidator(require_duration_unit)]
     replicas: int
-    group_duration: Duration | None = None
+    group_duration: DurationSetting = None
     default: bool = False
     shards_per_group: int | None = None
-    shard_size: int | None = None
-    max_size: int | None = None
+    shard_size: SizeSetting = None
+    max_size: SizeSetting = None
     node_selector: Mapping[str, str] | None = None
-    move_after: Duration | None = None
+    move_after: DurationSetting = None
     move_to: Mapping[str, str] | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
@@ -169,15 +175,15 @@ class AlterPolicy(Command):
     database: str
     name: str
     new_name: str | None = None
-    duration: Duration | None = None
+    duration: DurationSetting = None
     replicas: int | None = None
-    group_duration: Duration | None = None
+    group_duration: DurationSetting = None
     default: bool = False
     shards_per_group: int | None = None
-    shard_size: int | None = None
-    max_size: int | None = None
+    shard_size: SizeSetting = None
+    max_size: SizeSetting = None
     node_selector: Mapping[str, str] | None = None
-    move_after: Duration | None = None
+    move_after: DurationSetting = None
     move_to: Mapping[str, str] | None = None
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
@@ -480,8 +486,8 @@ def _check_tiering(move_after: Duration | None, move_to: Mapping[str, str] | Non
 def describe_policy(policy: RetentionPolicy) -> str:
     """Returns the name and the settings of a policy in one line."""
     shards = f" with {pluralize(policy.shards_per_group, 'shard')}" if policy.shards_per_group else ""
-    size = f", shard size {format_size(policy.shard_size)}" if policy.shard_size else ""
-    limit = f", max size {format_size(policy.max_size)}" if policy.max_size else ""
+    size = f", shard size {describe_size_setting(policy.shard_size)}" if policy.shard_size else ""
+    limit = f", max size {describe_size_setting(policy.max_size)}" if policy.max_size else ""
     nodes = f", node selector {show_node_selector(policy.node_selector)}" if policy.node_selector else ""
     if policy.has_tiering:
         nodes += f", moves after {policy.move_after.influxql()} to {show_node_selector(policy.move_to)}"
@@ -529,7 +535,7 @@ def _format_value(field: str, value: object) -> str:
     if field == "shards_per_group" and value == 0:
         return "auto"
     if field in ("shard_size", "max_size") and isinstance(value, int):
-        return format_size_setting(value)
+        return describe_size_setting(value)
     if field == "move_after" and isinstance(value, Duration):
         return format_move_after(value)
     if isinstance(value, NodeSelector):

@@ -54,6 +54,7 @@ class Rule(StrEnum):
     DANGLING_DEFAULT = "dangling-default", _REPAIRED, "the database gets no default policy"
     DURATION_NEGATIVE = "duration-negative", _REFUSED, "a duration cannot be negative"
     GROUP_DURATION_UNSET = "group-duration-unset", _REPAIRED, "it is derived from the policy's duration, as in InfluxDB"
+    TINY_SIZE = "tiny-size", _KEPT, "the number counts bytes; if you meant another unit, correct it before the import"
     NO_REPLICAS = "no-replicas", _REPAIRED, "it is set to 1, the minimum"
     ID_ZERO = "id-zero", _REFUSED, "ids start at 1"
     DUPLICATE_NODE = "duplicate-node", _REFUSED, "each node must have its own id and its own address"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from datetime import timedelta
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar
 
 from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler
 from pydantic_core import core_schema
@@ -24,6 +24,9 @@ MINUTE: Final = 60 * SECOND
 _MAX_NANOSECONDS: Final = 2**63 - 1
 _MAX_TEXT_LENGTH: Final = 100
 _EXAMPLES: Final = "write it as 30d, 1h30m, 168h0m0s or INF"
+_BARE_NUMBER: Final = re.compile(r"[0-9]{1,100}(\.[0-9]+)?")
+
+_T = TypeVar("_T")
 
 _UNITS: Final = {
     "ns": NANOSECOND,
@@ -176,20 +179,31 @@ DAY: Final = Duration(24 * HOUR)
 WEEK: Final = Duration(7 * DAY)
 
 
-def parse_typed_duration(text: str, *, allow_forever: bool = True) -> Duration:
-    """Parse a duration that a person has written. Raises `InvalidDuration`.
+def needs_duration_unit(number: float) -> bool:
+    """Whether a number is unlikely to mean nanoseconds: it would be less than an hour, and no whole seconds."""
+    return number < HOUR and number % SECOND != 0
 
-    A number without a unit counts as nanoseconds only if it is whole seconds, or at least an hour.
+
+def require_duration_unit(value: _T) -> _T:
+    """Return a duration in the form in which it was given. Raises `InvalidDuration` for a number that needs a unit.
+
+    The number may be text. A `Duration` and a timedelta have their unit. Other mistakes are left to the conversion.
     """
-    text = text.strip()
-    duration = Duration.parse(text)
-    if text.isdigit() and duration % SECOND and duration < HOUR:
+    text = str(value).strip()
+    if _BARE_NUMBER.fullmatch(text) and needs_duration_unit(float(text)):
         raise InvalidDuration(
             f"duration {text!r} has no unit",
-            value=text,
+            value=value,
             rule="the units are ns, u, ms, s, m (minutes), h, d and w",
             remedy=f"add the unit, such as {text}s for seconds",
         )
+    return value
+
+
+def parse_typed_duration(text: str, *, allow_forever: bool = True) -> Duration:
+    """Parse a duration that a person has written. Raises `InvalidDuration`, also by `require_duration_unit`."""
+    text = text.strip()
+    duration = Duration.parse(require_duration_unit(text))
     if text.upper() == "INF" and not allow_forever:
         raise InvalidDuration(
             "this duration cannot be INF",
@@ -213,6 +227,6 @@ def _syntax_error(text: str) -> InvalidDuration:
     return InvalidDuration(
         f"{text!r} is not a duration",
         value=text,
-        rule="a duration consists of numbers with the units ns, u, ms, s, m, h, d or w, or is INF",
+        rule="a duration consists of numbers with the units ns, u, ms, s, m (minutes), h, d or w, or is INF",
         remedy=_EXAMPLES,
     )

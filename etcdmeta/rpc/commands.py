@@ -3,6 +3,7 @@
 People can write this form, too, for example for grpcurl:
 
 - Durations are integer nanoseconds or text (``720h``, ``30d``, ``INF``). Times are integer nanoseconds or RFC 3339.
+- The sizes of a policy are integer bytes or text (``500GB``). Its small sizes and durations need text with a unit.
 - Integers beyond 2^53 are decimal text, because a Struct stores numbers as doubles. Such an integer that is sent as a
   number is refused, because it may have been rounded.
 - An ascending list of integers may be an object ``{"gaps": […]}``: its first number, then the difference of each number
@@ -34,6 +35,8 @@ from etcdmeta import commands
 from etcdmeta.commands import imports
 from etcdmeta.commands.base import Command
 from etcdmeta.errors import InvalidInput, InvalidTime, UnknownCommand
+from etcdmeta.model.byte_sizes import LEAST_WITHOUT_UNIT, ByteSize
+from etcdmeta.model.durations import Duration, needs_duration_unit
 from etcdmeta.model.names import MAX_SHOWN_LENGTH, quote_short, text_from_bytes, text_to_bytes
 from etcdmeta.model.times import parse_time
 from etcdmeta.rpc.pb import agent_pb2 as pb
@@ -67,7 +70,7 @@ def command_to_wire(command: Command) -> pb.Command:
     message = pb.Command(name=command.NAME)
     values = command.model_dump(exclude_defaults=True)
     for name, value in values.items():
-        _write_value(message.fields.fields[name], value)
+        _write_value(message.fields.fields[name], _write_unit(getattr(command, name)) or value)
     id_lists = {name: value for name, value in values.items() if _is_ascending_list(value)}
     if id_lists and message.ByteSize() > _MAX_PLAIN_BYTES:
         # An id beyond 2^53 is text, and takes twice the space of a number. Nearly all gaps are numbers.
@@ -113,6 +116,13 @@ def _unknown_command(name: str) -> UnknownCommand:
 
 
 # --- Encoding values.
+
+
+def _write_unit(value: object) -> str | None:
+    """Returns text for a size or duration that the agent would refuse as a number."""
+    if isinstance(value, ByteSize) and value < LEAST_WITHOUT_UNIT:
+        return f"{value}B"
+    return value.influxql() if isinstance(value, Duration) and needs_duration_unit(value) else None
 
 
 def _is_ascending_list(value: Any) -> bool:

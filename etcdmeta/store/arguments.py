@@ -11,7 +11,7 @@ from etcdmeta.errors import (
     InvalidDuration,
     InvalidInput,
 )
-from etcdmeta.model.durations import Duration, count_nanoseconds, parse_typed_duration
+from etcdmeta.model.durations import Duration, parse_typed_duration, require_duration_unit
 
 if TYPE_CHECKING:
     from etcdmeta.commands import catalog as commands
@@ -29,8 +29,8 @@ def to_duration(value: AnyDuration) -> Duration:
     """``value``: text as in InfluxQL or Go, nanoseconds, or a timedelta. Raises `InvalidDuration`."""
     if isinstance(value, str):
         return parse_typed_duration(value)
-    if isinstance(value, timedelta):
-        value = count_nanoseconds(value)
+    if isinstance(value, timedelta | bool):
+        return Duration.of(value)
     try:
         is_in_range = 0 <= value < 2**63
     except (TypeError, OverflowError):  # The latter is what NumPy's timedelta64 raises.
@@ -44,7 +44,8 @@ def to_duration(value: AnyDuration) -> Duration:
 
 
 def to_optional_duration(value: AnyDuration | None) -> Duration | None:
-    return None if value is None else to_duration(value)
+    """Converts a setting of a policy. Unlike `to_duration`, it also applies `require_duration_unit` to an integer."""
+    return None if value is None else to_duration(require_duration_unit(value))
 
 
 def to_move_after(value: AnyDuration | None) -> Duration | None:

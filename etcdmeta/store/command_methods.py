@@ -30,6 +30,7 @@ from etcdmeta.errors import (
     UserExists,
 )
 from etcdmeta.model.byte_sizes import AnySize, to_size_setting
+from etcdmeta.model.durations import require_duration_unit
 from etcdmeta.model.entities import ClusterRecord, ContinuousQuery, Node, Record, Shard, ShardGroup, Subscription, User
 from etcdmeta.model.labels import to_node_selector
 from etcdmeta.model.plans import MAX_PAGES_PER_STEP, MOVES_PER_PAGE, Move, MovePlan, PlanLimits, PlanState
@@ -170,7 +171,7 @@ class CommandMethods(ABC):
             commands.CreatePolicy(
                 database=database,
                 name=name,
-                duration=to_duration(duration),
+                duration=to_duration(require_duration_unit(duration)),
                 replicas=replicas,
                 group_duration=to_optional_duration(group_duration),
                 default=default,

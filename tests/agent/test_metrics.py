@@ -137,7 +137,7 @@ def test_the_use_of_a_max_size_is_exported_and_an_unknown_one_has_no_sample(meas
     store.add_node("db-9:8088")
     store.create_database("unlimited")
     label = str(
-        store.create_database("limited", group_duration="1d", shards_per_group=1, max_size=500).default_policy.id
+        store.create_database("limited", group_duration="1d", shards_per_group=1, max_size="500B").default_policy.id
     )
     first, _ = (store.create_shard_group("limited", "", days * 86_400 * 10**9) for days in (2, 3))
 

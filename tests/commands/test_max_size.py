@@ -221,7 +221,7 @@ def test_a_truncated_group_is_deleted_in_the_order_of_its_effective_end():
 @pytest.mark.parametrize(
     "other",
     [
-        AlterPolicy(database="metrics", name="autogen", max_size=2 * LIMIT),
+        AlterPolicy(database="metrics", name="autogen", max_size=f"{2 * LIMIT}B"),
         AlterPolicy(database="metrics", name="autogen", max_size=0),
         DeleteShardGroup(group_id=2),
     ],
@@ -292,16 +292,16 @@ def test_late_points_for_a_deleted_time_are_refused_until_the_max_size_is_raised
     assert "retention will delete the group" in notice
 
     for max_size, refuses in ((LIMIT - 1, True), (LIMIT + 1, False), (0, False)):
-        alter(cluster, max_size=max_size)
+        alter(cluster, max_size=max_size and f"{max_size}B")
         assert is_refused(cluster, MONDAY) == refuses
 
 
 def test_a_raise_does_not_bring_back_the_boundary_of_an_earlier_max_size():
     cluster = make_cluster(300, 300, 300, 300)
     assert expire(cluster) == [1]
-    alter(cluster, max_size=800)
+    alter(cluster, max_size="800B")
     assert expire(cluster) == [2]
-    alter(cluster, max_size=801)
+    alter(cluster, max_size="801B")
     assert not is_refused(cluster, MONDAY)
 
 
@@ -393,7 +393,7 @@ def test_a_read_only_cluster_is_named_as_the_cause():
 
 def test_nodes_that_report_no_sizes_are_named_unless_others_report_their_shards():
     cluster = make_cluster(None, None, max_size=0)
-    (notice,) = alter(cluster, max_size=LIMIT)
+    (notice,) = alter(cluster, max_size=f"{LIMIT}B")
     assert "does not count 2 shards, for which n1, n2 report no sizes" in notice
     assert warn(cluster) == [notice]
     for group in cluster.snapshot.groups():
@@ -435,7 +435,7 @@ def test_nodes_that_keep_the_files_are_named():
         cluster.run(ReportLeftovers(node_id=node_id, epoch=cluster.snapshot.position.epoch, grace=grace, **batch))
     (endless,) = warn(cluster)
     assert "no space on n1, because the grace period is endless" in endless
-    assert alter(cluster, max_size=2 * LIMIT) == (endless,)
+    assert alter(cluster, max_size=f"{2 * LIMIT}B") == (endless,)
     alter(cluster, max_size=0)
     assert warn(cluster) == []
 
@@ -443,7 +443,7 @@ def test_nodes_that_keep_the_files_are_named():
 def test_the_warnings_of_many_policies_are_counted():
     cluster = make_cluster()
     for name in "abcde":
-        cluster.run(CreatePolicy(database="metrics", name=name, duration=Duration(0), replicas=1, max_size=LIMIT))
+        cluster.run(CreatePolicy(database="metrics", name=name, duration=Duration(0), replicas=1, max_size=f"{LIMIT}B"))
         cluster.add_group(cluster.now, policy=name)
     cluster.now += HOUR
     *named, rest = warn(cluster)

@@ -138,7 +138,7 @@ def test_the_record_of_a_policy_can_be_hashed_pickled_and_copied_but_not_changed
 
 def test_precreation_and_rollover_use_the_matching_nodes():
     cluster = make_cluster()
-    alter(cluster, node_selector=HDD, shard_size=1000)
+    alter(cluster, node_selector=HDD, shard_size="1000B")
     first = cluster.add_group(MONDAY)
     cluster.now = MONDAY + WEEK - HOUR
     cluster.run(PrecreateShardGroups(until=cluster.now + 2 * HOUR))

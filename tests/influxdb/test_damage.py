@@ -102,7 +102,7 @@ def test_an_unreported_problem_is_noticed(monkeypatch: pytest.MonkeyPatch) -> No
     # `find_expected_problems` does not know these rules.
     assert find_expected_problems(PROBLEMATIC) == set(Rule) - {
         Rule.UNUSUAL_NAME, Rule.ODD_ENCODING, Rule.UNKNOWN_KEY, Rule.QUERY_NOT_RENAMED,
-        Rule.VALUE_UNKNOWN, Rule.SAME_ADDRESS,
+        Rule.VALUE_UNKNOWN, Rule.SAME_ADDRESS, Rule.TINY_SIZE,
     }  # fmt: skip
     original = damage.read_metadata
     for rule in find_expected_problems(PROBLEMATIC):

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.node import Weight
+from etcdmeta.model.byte_sizes import MAX_SIZE, ByteSize
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import Id
 from etcdmeta.model.names import text_from_bytes
@@ -25,6 +26,7 @@ TEXTS = st.one_of(
 )
 KEYS = st.text(st.characters(exclude_categories=("Cs",)), max_size=10) | st.just("base64")
 INTS = st.integers(-(2**63), 2**64 - 1) | st.sampled_from([0, 2**53 - 1, 2**53, 2**53 + 1, -(2**53) - 1])
+SIZES = st.none() | st.just(0) | (st.integers(1, 2**21) | st.integers(1, MAX_SIZE)).map(ByteSize)
 WEIGHTS = st.floats(MIN_WEIGHT, MAX_WEIGHT)
 
 
@@ -33,6 +35,8 @@ def commands_of(kind: type[Command]) -> st.SearchStrategy[Command]:
     required, optional = {}, {}
     for name, field in kind.model_fields.items():
         strategy = st.integers(MIN_TIME, MAX_TIME) if name in TIME_FIELDS else _values(field.annotation)
+        if name in ("shard_size", "max_size"):
+            strategy = SIZES
         if name in TIME_FIELDS and not field.is_required():
             strategy = st.none() | strategy
         (required if field.is_required() else optional)[name] = strategy

@@ -19,7 +19,7 @@ def test_a_pass_deletes_by_age_first_and_then_for_size_without_its_cap(world, ne
     store = world.open(clock=WrongClock())
     create_groups(store, 30, keep="27h")
     report_sizes(store, 10)
-    store.alter_policy("d", "autogen", max_size=150)
+    store.alter_policy("d", "autogen", max_size="150B")
     context = new_context(store, "retention")
     done = RetentionService().run(context)
     assert done == "marked 2 expired shard groups as deleted; marked 13 shard groups as deleted for a max size"
@@ -32,7 +32,7 @@ def test_a_pass_deletes_by_age_first_and_then_for_size_without_its_cap(world, ne
 def test_above_twice_the_max_size_a_note_asks_the_operator_until_the_sizes_are_right(local, new_context):
     store = local.open(clock=WrongClock())
     create_groups(store, 4, keep="INF")
-    store.alter_policy("d", "autogen", max_size=100)
+    store.alter_policy("d", "autogen", max_size="100B")
     report_sizes(store, 30_000)
     context = new_context(store, "retention")
     assert RetentionService().run(context) == ""
@@ -46,8 +46,8 @@ def test_above_twice_the_max_size_a_note_asks_the_operator_until_the_sizes_are_r
 def test_an_unreadable_group_stops_only_its_own_policy(local, new_context):
     store = local.open(clock=WrongClock())
     create_groups(store, 3, keep="INF")
-    blocked = store.alter_policy("d", "autogen", max_size=20)
-    store.create_database("other", group_duration="1h", max_size=20)
+    blocked = store.alter_policy("d", "autogen", max_size="20B")
+    store.create_database("other", group_duration="1h", max_size="20B")
     *_, oldest = (store.create_shard_group("other", "autogen", NOW - hours * HOUR) for hours in range(3))
     report_sizes(store, 10)
     local.put_record(keys.group(blocked.database.id, blocked.id, NOW - 9 * HOUR, 999), b"\xff")

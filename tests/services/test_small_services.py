@@ -98,7 +98,7 @@ def test_precreation_ends_the_full_groups_although_one_of_them_cannot_end(local,
     node = store.add_node("n1:1")
     groups = {}
     for name in ("blocked", "full", "half", "without a size"):
-        store.create_database(name, group_duration="5200w", shard_size=0 if name == "without a size" else 1000)
+        store.create_database(name, group_duration="5200w", shard_size=0 if name == "without a size" else "1000B")
         groups[name] = store.create_shard_group(name, "autogen", NOW)
     sizes = {group.shards[0].id: 500 if name == "half" else 1000 for name, group in groups.items()}
     store.execute_all(list(ReportSizes.split(node.id, store.snapshot().position.epoch, [0], sizes)))

@@ -86,6 +86,7 @@ from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
 from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege, RevokePrivilege, SetAdmin, SetPassword
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified, RequestVerification
 from etcdmeta.consensus.local import LocalCluster
+from etcdmeta.model.byte_sizes import parse_size
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.plans import MOVES_PER_PAGE, Move, PlanKind
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege, SubscriptionMode
@@ -259,7 +260,7 @@ def _create_full_group(cluster: LocalCluster) -> int:
 
     Two earlier groups are as large.
     """
-    _execute(cluster, (CreateDatabase(name="sized", shards_per_group=1, shard_size=1000),))
+    _execute(cluster, (CreateDatabase(name="sized", shards_per_group=1, shard_size=parse_size("1000B")),))
     for weeks_ago in range(3):
         _execute(cluster, (CreateShardGroup(database="sized", at=NOW - weeks_ago * 7 * DAY),))
     groups = list(list_snapshot(cluster).policy("sized").groups())

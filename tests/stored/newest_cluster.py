@@ -100,7 +100,7 @@ def _damage_shards(store):
 
 
 def _expire_by_size(store):
-    store.create_database("limited", group_duration="1d", shards_per_group=1, max_size=2)
+    store.create_database("limited", group_duration="1d", shards_per_group=1, max_size="2B")
     shards = [store.create_shard_group("limited", "autogen", NOW - n * DAY).shards[0] for n in range(3)]
     for node_id in {shard.owners[0].node_id for shard in shards}:
         sizes = {shard.id: 1 for shard in shards if shard.owner(node_id)}

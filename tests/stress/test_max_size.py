@@ -164,7 +164,7 @@ def test_small_disks_take_more_than_their_capacity(capacities, hours_in_max_size
             disks[node].launch(node, *options, program=HURRIED_PROGRAM)
         for node in nodes:
             node.wait_until_ready()
-        cluster.store.create_database("db", replicas=REPLICAS, max_size=MAX_SIZE)
+        cluster.store.create_database("db", replicas=REPLICAS, max_size=f"{MAX_SIZE}B")
         collector = Collector(cluster.store, nodes, disks.values(), MAX_SIZE // hours_in_max_size)
 
         total = capacities * NODES * DISK_BYTES
@@ -218,7 +218,7 @@ def test_no_group_is_deleted_while_an_engine_reports_a_thousand_times_its_sizes(
     monkeypatch.setattr(agent, "SERVICE_CLASSES", services)
     with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=quick_size_times()) as cluster:
         (node,) = cluster.start_nodes(1, storage=MisreportingStorage, config={"services": ("retention",)})
-        cluster.store.create_database("db", replicas=1, group_duration="1h", max_size=10 * KIB)
+        cluster.store.create_database("db", replicas=1, group_duration="1h", max_size="10KiB")
         passes, now = Passes("retention"), time.time_ns()
         times = [now - hours * HOUR for hours in range(12, 0, -1)]
 

@@ -157,7 +157,7 @@ def test_warnings_about_release_and_quota(etcd_cli: Cli, etcd_cluster: Cluster) 
     result = etcd_cli("check")
     assert (parse_status_line(result)[0], "permissions can leak" in result.out) == ("OK", True)
     assert "permissions can leak" not in etcd_cli("check", "--any-version").out
-    result = etcd_cli("check", "--any-version", "--quota", "1")
+    result = etcd_cli("check", "--any-version", "--quota", "1B")
     if etcd_cluster.binaries.version >= (3, 6):  # It reports its own quota, and the option does not count.
         assert parse_status_line(result)[0] == "OK"
     else:

@@ -216,13 +216,13 @@ def test_agent_versions_are_not_checked_for_etcd_defects() -> None:
 
 @pytest.mark.parametrize(
     ("text", "size"),
-    [("1", 1), ("8GiB", 8 << 30), ("2 gib", 2 << 30), ("512MiB", 512 << 20), ("1TiB", 1 << 40), ("1.5 GiB", 3 << 29)],
+    [("1B", 1), ("8GiB", 8 << 30), ("2 gib", 2 << 30), ("512MiB", 512 << 20), ("1TiB", 1 << 40), ("1.5 GiB", 3 << 29)],
 )
 def test_parse_size(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
-@pytest.mark.parametrize("text", ["", "0", "-1", "8GB", "1.5", "1.5B", "0.0001KiB", "x", "9" * 30])
+@pytest.mark.parametrize("text", ["", "0", "-1", "8G", "1.5", "1.5B", "0.0001KiB", "x", "9" * 30])
 def test_parse_size_rejects(text: str) -> None:
     with pytest.raises(InvalidInput, match="is not a valid size"):
         parse_size(text)

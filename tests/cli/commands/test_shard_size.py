@@ -29,7 +29,7 @@ def test_the_size_is_set_shown_and_turned_off(cli):
     assert [line.split()[-1] for line in cli("rp", "list").out.splitlines()] == ["SIZE", "GiB", "off"]
 
     assert "8,760 shards a year" in cli("rp", "alter", "d.autogen", "--shard-size", "1KiB", "--dry-run").out
-    for text in ("0", "-1", "1,5GiB", "1GB", "", "9999999999TiB"):
+    for text in ("0", "-1", "1,5GiB", "1XB", "", "9999999999TiB"):
         result = cli("rp", "alter", "d.autogen", "--shard-size", text)
         assert (result.code, "off" in result.err) == (2, True), text
     assert cli("db", "create", "d", "--shard-size", "off").code == 4

@@ -22,7 +22,7 @@ def test_max_size(world):
     with pytest.raises(DatabaseExists, match=r"max size 1\.0 GiB"):
         store.create_database("d", max_size=0)
     with pytest.raises(PolicyExists, match="max size"):
-        store.create_policy("d", "p", duration="1d", max_size=1)
+        store.create_policy("d", "p", duration="1d", max_size="1B")
     for size in (-1, 2**63, 1.5, True, "big", "0"):
         with pytest.raises(InvalidInput, match="size"):
             store.alter_policy("d", "autogen", max_size=size)
@@ -31,7 +31,7 @@ def test_max_size(world):
     groups = [store.create_shard_group("d", "autogen", now - weeks * WEEK) for weeks in range(3)]
     sizes = {group.shards[0].id: 100 for group in groups}
     store.execute_all(list(ReportSizes.split(node.id, store.snapshot().position.epoch, [0], sizes)))
-    (notice,) = store.alter_policy("d", "autogen", max_size=100).notices
+    (notice,) = store.alter_policy("d", "autogen", max_size="100B").notices
     assert "deletes nothing above twice the max size" in notice
     outcome = store.execute(ExpireBySize(now=now, database="d", policy="autogen", force=True))
     assert outcome.result["group_ids"] == [groups[-1].id]

@@ -17,7 +17,7 @@ def test_shard_size(world):
     with pytest.raises(DatabaseExists, match=r"shard size 1\.0 GiB"):
         store.create_database("d", shard_size=0)
     with pytest.raises(PolicyExists, match="shard size"):
-        store.create_policy("d", "p", duration="1d", shard_size=1)
+        store.create_policy("d", "p", duration="1d", shard_size="1B")
 
     for size in (-1, 2**63, 1.5, True, b"1", "big", "0"):
         with pytest.raises(InvalidInput, match="size"):

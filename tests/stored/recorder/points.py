@@ -137,7 +137,7 @@ class Recording:
         """A group counts with at most half the max size, so it takes three to exceed that."""
         shard_id = self.create("expired")
         self.write("expired", [0, 1000 * HOUR, 2000 * HOUR])
-        self.store.alter_policy("expired", "autogen", max_size=2)
+        self.store.alter_policy("expired", "autogen", max_size="2B")
         self.store.wait_for(lambda now: all(now.copy_sizes(self.first.id).get(shard_id + n) for n in range(3)))
         self.store.execute(ExpireBySize(now=time.time_ns(), database="expired", policy="autogen", force=True))
         self.wait_for_file(f"gate.expired/{shard_id}")
