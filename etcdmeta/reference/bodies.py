@@ -8,7 +8,7 @@ from aiohttp import web
 
 from etcdmeta.agent.http.body import read_body
 from etcdmeta.node.asking.intake import SMALL_BYTES, AdmittedWrite
-from etcdmeta.reference.line_protocol import TimeScale
+from etcdmeta.reference.line_protocol import BadLines, TimeScale
 from etcdmeta.reference.parsing import join_pieces, parse_pieces
 from etcdmeta.threads import Threads
 
@@ -42,13 +42,13 @@ class ParserThreads:
         self._for_small = Threads("parser", 1)
         self._for_large = Threads("parser", _PARSER_THREADS)
 
-    async def parse(self, body: bytes, scale: TimeScale) -> pa.Table:
+    async def parse(self, body: bytes, scale: TimeScale, bad_lines: BadLines) -> pa.Table:
         """Raises `PointsRefused`."""
-        remaining = parse_pieces(body, scale)
+        remaining = parse_pieces(body, scale, bad_lines)
         if len(body) <= SMALL_BYTES:
             return join_pieces(await self._for_small.run(list, remaining))
         # Large bodies take turns piece by piece, and a cancelled request ends after its current piece.
         pieces = []
-        while piece := await self._for_large.run(next, remaining, None):
+        while (piece := await self._for_large.run(next, remaining, None)) is not None:
             pieces.append(piece)
         return join_pieces(pieces)

@@ -15,7 +15,7 @@ from etcdmeta.agent.http.auth import counting_refusal, get_user
 from etcdmeta.agent.http.forms import Form, read_form
 from etcdmeta.agent.http.query_forms import MAX_STATEMENTS, NOT_EXECUTED, encode_results, parse_form
 from etcdmeta.commands.query import ONLY_STORED_NOTICE
-from etcdmeta.dataplane.wire.encoding import encode_error
+from etcdmeta.dataplane.wire.encoding import encode_error, format_for_clients
 from etcdmeta.dataplane.wire.port import encode_refusal
 from etcdmeta.errors import (
     DeletionIncomplete,
@@ -235,5 +235,5 @@ def _encode_failure(error: EtcdMetaError, deleter: _Deleter, statements: int) ->
     results += [NOT_EXECUTED] * (statements - len(results))
     response = encode_error(error)
     items = [result_to_dict(*numbered) for numbered in enumerate(results)]
-    response.text = format_json({"error": str(error), "results": items})
+    response.text = format_json({"error": format_for_clients(error), "results": items})
     return response

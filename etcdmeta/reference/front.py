@@ -29,7 +29,7 @@ from etcdmeta.agent.http.cuts import cancelled_if_client_leaves, has_left
 from etcdmeta.agent.http.reads import INCOMPLETE_HEADER, READ_PATHS, SELECTS_HEADER
 from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH, get_write_parameters
 from etcdmeta.dataplane.query_limits import DEFAULT_QUERY_TIMEOUT_SECONDS
-from etcdmeta.dataplane.wire.encoding import encode_error
+from etcdmeta.dataplane.wire.encoding import PARTIAL_WRITE, encode_error
 from etcdmeta.dataplane.write_queue import LOOK_SECONDS
 from etcdmeta.errors import (
     ClusterDestroyed,
@@ -57,7 +57,7 @@ from etcdmeta.reference.formatting import (
     groups_to_objects,
     names_to_strings,
 )
-from etcdmeta.reference.line_protocol import TimeScale
+from etcdmeta.reference.line_protocol import BadLines, TimeScale
 from etcdmeta.reference.parameters import (
     check_list_parameters,
     get_aggregation,
@@ -132,7 +132,10 @@ class Front:
             scale = TimeScale.from_precision(parameters.get("precision") or "ns", self._node.now())
             await self._check_policy_exists(database, policy)
             await write.wait_for_turn(partial(has_left, request))
-            points = parse_short(body, scale) if is_short(body) else await self._parsers.parse(body, scale)
+            bad = BadLines()
+            points = parse_short(body, scale, bad) if is_short(body) else await self._parsers.parse(body, scale, bad)
+            if bad.count and not points:
+                raise bad.explain()
             del body  # A large write would keep this memory for a long time.
             write_points = self._node.write_async if isinstance(points, list) else self._node.write_columns_async
             try:
@@ -141,7 +144,13 @@ class Front:
                 _, cause = error.failures[0]
                 if isinstance(cause, InvalidTime):  # Its own remedy is for Python.
                     error.remedy = "if the times are seconds, add &precision=s"
+                if bad.count and not error.is_retryable:  # Otherwise these words would make collectors give up.
+                    error.message = f"{bad.explain().message}; {error.message}"
                 raise
+        if bad.count:
+            refusal = bad.explain()
+            refusal.message = PARTIAL_WRITE + refusal.message
+            raise refusal
         return web.Response(status=HTTPStatus.NO_CONTENT)
 
     async def _check_policy_exists(self, database: str, policy: str) -> None:

@@ -24,7 +24,20 @@ MAX_SERIES_BYTES = 1_000_000
 """Of a measurement with its tags. A series cannot be split, and each row repeats it."""
 MAX_POINT_FIELDS = 5000
 """A line with more fields becomes several points, so that its fields are never all in memory."""
+MAX_ROWS_BYTES = 250_000_000
+MAX_GROWTH = 1000
+"""The rows of a request may exceed `MAX_ROWS_BYTES` only if they are at most so many times as large as its body.
 
+In SQLite each row repeats its series, so a small body could otherwise fill a disk. Few bodies come near this, and they
+must not be refused lightly: some collectors discard their points after any status from 400 to 499.
+"""
+ROW_OVERHEAD_BYTES = 60
+ROWS_RULE = (
+    f"each field counts with its series, and a write then has at most {MAX_ROWS_BYTES:,} bytes, "
+    f"or {MAX_GROWTH:,} times the size of its body"
+)
+
+_MAX_NAMED_LINES = 10
 _BYTES_WITHOUT_PAUSE = 1_000_000
 _PAUSE_SECONDS = 0.02
 _PAUSE_INTERVAL_SECONDS = 0.1
@@ -46,6 +59,7 @@ _VALUE = rb"(?:%b|%bi|(?!-)%bu|%b|%b)(?![^, \t\r\n])" % (_STRING, _INTEGER, _INT
 _FIELD = re.compile(rb"(%b)=(%b)" % (_NAME, _VALUE))
 _FIELDS = re.compile(rb"%b=%b(?:,%b=%b){0,%d}" % (_NAME, _VALUE, _NAME, _VALUE, MAX_POINT_FIELDS - 1))
 _BEFORE_FIELDS = re.compile(rb"[ \t]*+(?=%b=)" % _NAME)
+_SERIES_END = re.compile(rb"\n|(?<!\\) ")
 _TIME = re.compile(rb" [ \t]*+(%b)" % _INTEGER)
 _LINE_END = re.compile(rb"[ \t\r]*+(?:\n|\Z)")
 _COMMENT = rb"#[^\r\n]*+[ \t\r]*+(?:\n|\Z)"
@@ -53,6 +67,10 @@ _BYTE_ORDER_MARK = rb"\xef\xbb\xbf"  # files that were joined with `cat` have it
 _BETWEEN_POINTS = re.compile(rb"(?:[ \t\r\n\0]++|%b|%b){1,10000}" % (_COMMENT, _BYTE_ORDER_MARK))
 _POINTS_IN_A_COMMENT = re.compile(rb"#(?>.*? (?:\w++=|CONTEXT-DATABASE:)){2}")
 """A real comment may have one field. It takes a second one, or the heading of a file for ``influx -import``."""
+_CLOSED_STRING = rb"%b(?=,%b=|(?: [ \t]*+[-+.0-9]*+)?%b)" % (_STRING, _NAME, _LINE_END.pattern)
+"""After a quote that was left open, the next one begins another string, so neither a field nor a time follows it."""
+_BAD_LINE = re.compile(rb"(?:[^\\ \n]++|\\[\s\S])*+(?:[^=\n]++|=(?:%b)?)*+\n?" % _CLOSED_STRING)
+"""It goes on behind a line end that is escaped in its series, or is in a string. That rest must not become a point."""
 _IMPORT_STATEMENT = re.compile(rb"CREATE (?:DATABASE|RETENTION POLICY) ", re.IGNORECASE)
 
 
@@ -95,25 +113,74 @@ class TimeScale(NamedTuple):
         return cls(unit, now // unit)
 
 
+class _BadLine(Exception):
+    """Its arguments are the rule and the remedy."""
+
+
+class BadLines:
+    """The lines of one body that are left out. It keeps the numbers of the first few, and the cause of the first."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._numbers: list[int] = []
+        self._cause = "", ""
+        self._last_start = -1
+
+    def add(self, body: bytes, start: int, rule: str, remedy: str) -> None:
+        """Counts a line once, although it may be read twice."""
+        if start <= self._last_start:
+            return
+        self.count += 1
+        self._last_start = start
+        if not self._numbers:
+            self._cause = rule, remedy
+        if len(self._numbers) < _MAX_NAMED_LINES:
+            self._numbers.append(body.count(b"\n", 0, start) + 1)
+
+    def explain(self) -> PointsRefused:
+        first, *others = self._numbers
+        named = ", ".join(map(str, others)) + (", ..." if self.count > len(self._numbers) else "")
+        more = f", and {self.count - 1:,} more ({named})" if others else ""
+        rule, remedy = self._cause
+        return PointsRefused(f"unable to parse line {first}{more}", value=first, rule=rule, remedy=remedy)
+
+
 def parse(body: bytes, precision: str, now: int) -> Iterator[DataPoint]:
     """Yields the points of a body, in little memory. Lines without a time get ``now``, in nanoseconds.
 
-    The iteration blocks, so run it in a thread. It raises `PointsRefused` with the number of the first malformed line.
+    The iteration blocks, so run it in a thread. At its end, it raises `PointsRefused` if there were bad lines.
     """
-    return PlainParser(body, TimeScale.from_precision(precision, now)).read_points(0, len(body))
+    bad_lines = BadLines()
+    yield from PlainParser(body, TimeScale.from_precision(precision, now), bad_lines).read_points(0, len(body))
+    if bad_lines.count:
+        raise bad_lines.explain()
+
+
+def find_rows_limit(body: bytes) -> int:
+    return max(MAX_ROWS_BYTES, MAX_GROWTH * len(body))
 
 
 class PlainParser:
-    """Reads ranges of lines from one body. Raises `PointsRefused` at once if the body is not a text with lines."""
+    """Reads ranges of lines from one body, and leaves out the bad ones.
 
-    def __init__(self, body: bytes, scale: TimeScale) -> None:
+    Raises `PointsRefused` at once if the body as a whole is not line protocol.
+    """
+
+    def __init__(self, body: bytes, scale: TimeScale, bad_lines: BadLines) -> None:
         self._body = body
+        self._bad_lines = bad_lines
+        self._rows_limit = find_rows_limit(body)
         self._scale = scale
         self._position = 0
         self._line_start = 0
         self._skipped_bytes = 0
-        self._check_encoding()
-        self._check_line_ends_exist()
+        try:
+            self._check_encoding()
+            self._check_line_ends_exist()
+            self._check_for_statement()
+        except _BadLine as cause:
+            bad_lines.add(body, self._line_start, *cause.args)
+            raise bad_lines.explain() from None
 
     @property
     def position(self) -> int:
@@ -128,23 +195,40 @@ class PlainParser:
             try:
                 yield from self._read_line()
             except UnicodeDecodeError:
-                raise self._refusal("the text must be UTF-8", "convert it, for example with iconv") from None
+                self._skip_line("the text must be UTF-8", "convert it, for example with iconv")
+            except _BadLine as cause:
+                self._skip_line(*cause.args)
+
+    def _skip_line(self, rule: str, remedy: str) -> None:
+        self._bad_lines.add(self._body, self._line_start, rule, remedy)
+        self._position = self._line_start
+        self._take(_BAD_LINE)
+        self._let_other_threads_run()
 
     def _check_encoding(self) -> None:
         if self._body.startswith(_GZIP_START):
-            raise self._refusal("the body is compressed", "add the header Content-Encoding: gzip")
+            raise _BadLine("the body is compressed", "add the header Content-Encoding: gzip")
         if self._body.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-            raise self._refusal("the text must be UTF-8, not UTF-16", "convert it, for example with iconv")
+            raise _BadLine("the text must be UTF-8, not UTF-16", "convert it, for example with iconv")
 
     def _check_line_ends_exist(self) -> None:
         """A file that begins with a comment and has lost its line ends would look like one long comment."""
         if b"\n" in self._body or b"\r" in self._body:
             return
         if _POINTS_IN_A_COMMENT.match(self._body, 0, MAX_SERIES_BYTES):
-            raise self._refusal(
+            raise _BadLine(
                 "the body is one comment that seems to contain points",
                 "send its line ends too: curl keeps them with --data-binary, and removes them with -d",
             )
+
+    def _check_for_statement(self) -> None:
+        """Such a file names the databases of its points in comments, so they would end up in the wrong one."""
+        if self._find_next_line(len(self._body)) and _IMPORT_STATEMENT.match(self._body, self._position):
+            raise _BadLine(
+                "a write has only points, but this is a statement, as in a file for `influx -import`",
+                "run `influx -import -path FILE -port PORT` with the port of --metrics",
+            )
+        self._position = 0
 
     def _find_next_line(self, end: int) -> bool:
         """Skips empty lines, comments and indentation. Returns False at ``end``."""
@@ -158,12 +242,18 @@ class PlainParser:
         if self._body.startswith(b"#", self._position):  # a comment that ends properly was skipped
             raise self._refuse_carriage_return()
         measurement, tags = self._read_series()
-        spans = self._find_fields()
+        row_bytes = self._position - self._line_start + ROW_OVERHEAD_BYTES
+        first, *further = self._find_fields()
         time = self._read_time()
         self._read_line_end()
-        for start, end in spans:
-            self._let_other_threads_run()
-            yield DataPoint(time, measurement, tags, self._decode_fields(start, end))
+        fields = self._decode_fields(*first)
+        # No part of a bad line may be stored, so further fields are decoded twice.
+        count = len(fields) + sum(len(self._decode_fields(*span)) for span in further) if further else len(fields)
+        if count * row_bytes > self._rows_limit:
+            raise _BadLine(ROWS_RULE, "use shorter tags, or send its fields in several requests")
+        yield DataPoint(time, measurement, tags, fields)
+        for span in further:
+            yield DataPoint(time, measurement, tags, self._decode_fields(*span))
 
     def _read_series(self) -> tuple[str, dict[str, str]]:
         """Returns the measurement and the tags."""
@@ -180,24 +270,19 @@ class PlainParser:
                     return measurement, tags
                 is_ambiguous = True
         if is_ambiguous:
-            raise self._refusal(
+            raise _BadLine(
                 f"a name at {self._excerpt()} ends with a backslash, so the series key would be read as other tags",
                 "remove that backslash, or put another character behind it",
             )
         raise self._explain_bad_series()
 
-    def _explain_bad_series(self) -> PointsRefused:
-        start = self._body[self._position : self._position + MAX_SERIES_BYTES + 1]
-        if _IMPORT_STATEMENT.match(start):
-            return self._refusal(
-                "a write has only points, but this is a statement, as in a file for `influx -import`",
-                "run `influx -import -path FILE -port PORT` with the port of --metrics",
-            )
-        if len(start) > MAX_SERIES_BYTES and not re.search(rb"\n|(?<!\\) ", start):
-            return self._refusal(
+    def _explain_bad_series(self) -> _BadLine:
+        limit = self._position + MAX_SERIES_BYTES + 1
+        if limit <= len(self._body) and not _SERIES_END.search(self._body, self._position, limit):
+            return _BadLine(
                 f"a measurement with its tags has at most {MAX_SERIES_BYTES:,} bytes", "put long texts into fields"
             )
-        return self._refusal(
+        return _BadLine(
             f"expected measurement[,tag=value...] field=value[,field=value...] [time] at {self._excerpt()}",
             "leave out empty tags, and put a backslash before each space, comma and = in a name or tag",
         )
@@ -205,7 +290,7 @@ class PlainParser:
     def _decode_tags(self, pairs: list[tuple[bytes, bytes]]) -> dict[str, str]:
         tags = {unescape_tag(key.decode()): unescape_tag(value.decode()) for key, value in pairs}
         if len(tags) < len(pairs):
-            raise self._refusal("a tag may appear only once", "remove or rename the second one")
+            raise _BadLine("a tag may appear only once", "remove or rename the second one")
         return tags
 
     def _find_fields(self) -> list[tuple[int, int]]:
@@ -217,14 +302,13 @@ class PlainParser:
             if not self._body.startswith(b",", self._position):
                 return spans
             self._position += 1
-        raise self._refusal(
-            f"expected field=value at {self._excerpt()}", 'write values like 1.5, 2i, 3u, true or "text"'
-        )
+        raise _BadLine(f"expected field=value at {self._excerpt()}", 'write values like 1.5, 2i, 3u, true or "text"')
 
     def _decode_fields(self, start: int, end: int) -> dict[str, str]:
+        self._let_other_threads_run()
         fields = {name.decode(): value.decode() for name, value in _FIELD.findall(self._body, start, end)}
         if not all(map(_is_in_range, fields.values())):
-            raise self._refusal("a number must fit into 64 bits", "write a larger one as a float or as a string")
+            raise _BadLine("a number must fit into 64 bits", "write a larger one as a float or as a string")
         return fields
 
     def _read_time(self) -> int:
@@ -232,7 +316,7 @@ class PlainParser:
         units = int(given[1]) if given else self._scale.default
         time = units * self._scale.unit
         if not MIN_TIME <= time < MAX_TIME:
-            raise self._refusal("a time must be between the years 1677 and 2262", "check the parameter precision")
+            raise _BadLine("a time must be between the years 1677 and 2262", "check the parameter precision")
         return time
 
     def _read_line_end(self) -> None:
@@ -240,14 +324,14 @@ class PlainParser:
             return
         if re.match(rb"[ \t]*\r", self._body[self._position : self._position + _EXCERPT_BYTES]):
             raise self._refuse_carriage_return()
-        raise self._refusal(
+        raise _BadLine(
             f"expected a time or the end of the line at {self._excerpt()}",
             "separate fields with commas, and write the time as an integer after a space",
         )
 
-    def _refuse_carriage_return(self) -> PointsRefused:
+    def _refuse_carriage_return(self) -> _BadLine:
         """A CR cannot count as the end of a line, because names may contain it."""
-        return self._refusal("a line must end with LF or CR LF, not with CR", "replace each CR with LF")
+        return _BadLine("a line must end with LF or CR LF, not with CR", "replace each CR with LF")
 
     def _take(self, pattern: re.Pattern[bytes]) -> re.Match[bytes] | None:
         """Moves past the pattern, if it matches at the current position."""
@@ -270,10 +354,6 @@ class PlainParser:
     def _excerpt(self) -> str:
         text, _, _ = self._body[self._position : self._position + _EXCERPT_BYTES].partition(b"\n")
         return repr(text.decode(errors="replace"))
-
-    def _refusal(self, rule: str, remedy: str) -> PointsRefused:
-        number = self._body.count(b"\n", 0, self._line_start) + 1
-        return PointsRefused(f"unable to parse line {number}", value=number, rule=rule, remedy=remedy)
 
 
 def _is_in_range(value: str) -> bool:

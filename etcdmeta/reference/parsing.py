@@ -14,17 +14,16 @@ from etcdmeta.model.routing import series_key
 from etcdmeta.node import DataPoint, KeyedPoint
 from etcdmeta.node.data.batches import int64
 from etcdmeta.node.data.points import MAX_POINT_BYTES, convert_points
-from etcdmeta.reference.line_protocol import PlainParser, TimeScale
+from etcdmeta.reference.line_protocol import (
+    ROW_OVERHEAD_BYTES,
+    ROWS_RULE,
+    BadLines,
+    PlainParser,
+    TimeScale,
+    find_rows_limit,
+)
 from etcdmeta.reference.simple_lines import PARSED_SCHEMA, SimpleLines, parse_few_simple_lines, parse_simple_lines
 
-MAX_ROWS_BYTES = 250_000_000
-MAX_GROWTH = 1000
-"""The rows of a request may exceed `MAX_ROWS_BYTES` only if they are at most so many times as large as its body.
-
-In SQLite each row repeats its series, so a small body could otherwise fill a disk. Few bodies come near this, and they
-must not be refused lightly: some collectors discard their points after any status from 400 to 499.
-"""
-_ROW_OVERHEAD_BYTES = 60
 _PIECE_BYTES = 2_000_000
 """The usual request of 5,000 lines is one piece."""
 _PIECE_LINES = 30_000
@@ -45,20 +44,22 @@ def is_short(body: bytes) -> bool:
     return len(body) < _MIN_FAST_BYTES and body.count(b"\n") <= _MAX_SHORT_LINES
 
 
-def parse_short(body: bytes, scale: TimeScale) -> list[KeyedPoint]:
+def parse_short(body: bytes, scale: TimeScale, bad_lines: BadLines) -> list[KeyedPoint]:
     """Returns objects, because a node converts those of many requests together. Raises `PointsRefused`."""
-    return parse_few_simple_lines(body, scale) or list(_add_keys(PlainParser(body, scale).read_points(0, len(body))))
+    simple = parse_few_simple_lines(body, scale)
+    return simple or list(_add_keys(PlainParser(body, scale, bad_lines).read_points(0, len(body))))
 
 
-def parse_pieces(body: bytes, scale: TimeScale) -> Iterator[pa.RecordBatch]:
-    """Yields the points in the order of their lines. The iteration blocks, and raises `PointsRefused`.
+def parse_pieces(body: bytes, scale: TimeScale, bad_lines: BadLines) -> Iterator[pa.RecordBatch]:
+    """Yields the points of the valid lines, in their order. The iteration blocks, and can yield empty pieces.
 
-    It raises `MessageTooLarge` for valid lines that could be stored in smaller requests.
+    It raises `PointsRefused` if the body as a whole is not line protocol, and
+    `MessageTooLarge` for valid lines that could be stored in smaller requests.
     """
-    pieces = _read_pieces(body, scale)
-    limit = max(MAX_ROWS_BYTES, MAX_GROWTH * len(body))
+    pieces = _read_pieces(body, scale, bad_lines)
+    limit = find_rows_limit(body)
     # To count the rows of a single line would take nearly as long as to parse it.
-    most_rows_bytes = len(body) * (len(body) + _ROW_OVERHEAD_BYTES)
+    most_rows_bytes = len(body) * (len(body) + ROW_OVERHEAD_BYTES)
     return pieces if most_rows_bytes <= limit else _limit_rows(pieces, limit)
 
 
@@ -70,26 +71,25 @@ def _limit_rows(pieces: Iterable[pa.RecordBatch], limit: int) -> Iterator[pa.Rec
             raise MessageTooLarge(
                 "the write has too many fields for the length of its series",
                 value=rows_bytes,
-                rule=f"each field counts with its series, and a write then has at most {MAX_ROWS_BYTES:,} bytes, "
-                f"or {MAX_GROWTH:,} times the size of its body",
+                rule=ROWS_RULE,
                 remedy="split it, or use shorter tags",
             )
         yield points
 
 
 def join_pieces(pieces: Sequence[pa.RecordBatch]) -> pa.Table:
-    return pa.Table.from_batches(pieces, PARSED_SCHEMA)
+    return pa.Table.from_batches(filter(None, pieces), PARSED_SCHEMA)
 
 
 def _count_rows_bytes(points: pa.RecordBatch) -> int:
     series, offsets = points["series"], points["fields"].offsets
-    row_bytes = pc.add(pc.binary_length(series.dictionary), int64(_ROW_OVERHEAD_BYTES)).take(series.indices)
-    total: int = pc.sum(pc.multiply(row_bytes, pc.subtract(offsets[1:], offsets[:-1]))).as_py()
+    row_bytes = pc.add(pc.binary_length(series.dictionary), int64(ROW_OVERHEAD_BYTES)).take(series.indices)
+    total: int = pc.sum(pc.multiply(row_bytes, pc.subtract(offsets[1:], offsets[:-1])), min_count=0).as_py()
     return total
 
 
-def _read_pieces(body: bytes, scale: TimeScale) -> Iterator[pa.RecordBatch]:
-    plain = PlainParser(body, scale)
+def _read_pieces(body: bytes, scale: TimeScale, bad_lines: BadLines) -> Iterator[pa.RecordBatch]:
+    plain = PlainParser(body, scale, bad_lines)
     is_large = len(body) > _LARGE_BODY_BYTES
     piece_bytes = _SMALL_PIECE_BYTES if is_large else _PIECE_BYTES
     start = 0
@@ -106,6 +106,8 @@ def _read_pieces(body: bytes, scale: TimeScale) -> Iterator[pa.RecordBatch]:
         # The last of the remaining lines can have a string that goes on behind the piece.
         yield from _convert(_add_keys(plain.read_points(start, end)))
         start = plain.position
+        if bad_lines.count:  # Even a body without any points must give way to others.
+            yield pa.RecordBatch.from_pylist([], PARSED_SCHEMA)
 
 
 def _estimate_bytes_of_most_lines(body: bytes, start: int) -> int:
@@ -137,10 +139,10 @@ def _fill_gaps(simple: SimpleLines, plain: PlainParser, start: int) -> pa.Record
     def read_gaps() -> Iterator[KeyedPoint]:
         for gap_start, gap_end in zip(gap_starts.to_pylist(), gap_ends.to_pylist(), strict=True):
             for point in _add_keys(plain.read_points(gap_start, gap_end)):
-                if plain.position > gap_end:
-                    raise _LineInString
                 positions.append(gap_start)
                 yield point
+            if plain.position > gap_end:
+                raise _LineInString
 
     try:
         others = list(_convert(read_gaps()))

@@ -60,10 +60,7 @@ def parse_simple_lines(body: bytes, start: int, end: int, scale: TimeScale) -> S
 
     A line inside of a string can look simple, too. The caller notices that when it parses the other lines.
     """
-    text = _view_as_text(body, start, end)
-    if text is None:
-        return None
-    lines = _find_candidates(text, start)
+    lines = _find_candidates(_view_as_text(body, start, end), start)
     if not lines:
         return None
     parts = pc.split_pattern(_mark_separators(lines["rest"]), _BEFORE_TIME, max_splits=1, reverse=True)
@@ -104,8 +101,8 @@ def parse_few_simple_lines(body: bytes, scale: TimeScale) -> list[KeyedPoint] | 
 # --- Lines
 
 
-def _view_as_text(body: bytes, start: int, end: int) -> pa.StringArray | None:
-    """One string without its last line end. None if it is not UTF-8."""
+def _view_as_text(body: bytes, start: int, end: int) -> pa.StringArray:
+    """One string without its last line end. Lines that are not UTF-8 become blank, so that they are not simple."""
     if body.endswith(b"\n", start, end):
         end -= 1
     _, offsets = pa.array([start, end], pa.int32()).buffers()
@@ -113,7 +110,9 @@ def _view_as_text(body: bytes, start: int, end: int) -> pa.StringArray | None:
     try:
         text.validate(full=True)
     except pa.ArrowInvalid:
-        return None
+        lines = body[start:end].split(b"\n")
+        kept = (line if line.decode(errors="ignore").encode() == line else b" " * len(line) for line in lines)
+        return pa.array([b"\n".join(kept)], pa.string())
     return text
 
 

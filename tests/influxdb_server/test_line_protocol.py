@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import itertools
+import json
 import zlib
 from collections.abc import Iterator
 from contextlib import closing
@@ -101,7 +102,7 @@ class Servers:
 
     def __init__(self, influxdb: InfluxServer, node: str, store: MetaStore) -> None:
         self._influxdb = influxdb
-        self._addresses = f"{HOST}:{influxdb.http_port}", node
+        self.addresses = f"{HOST}:{influxdb.http_port}", node
         self._store = store
         self._numbers = itertools.count()
 
@@ -111,7 +112,7 @@ class Servers:
         self._influxdb.query(f"CREATE DATABASE {database}")
         self._store.create_database(database)
         path = f"/write?db={database}{write.query}"
-        return database, tuple(send(to, "POST", path, write.body, write.encoding)[0] for to in self._addresses)
+        return database, tuple(send(to, "POST", path, write.body, write.encoding)[0] for to in self.addresses)
 
     def select(self, database: str) -> Any:
         """What InfluxDB has stored."""
@@ -119,7 +120,7 @@ class Servers:
 
     def read(self, database: str) -> bytes:
         """What the node has stored."""
-        status, lines = send(self._addresses[1], "GET", f"/read?db={database}")
+        status, lines = send(self.addresses[1], "GET", f"/read?db={database}")
         assert status == 200
         return lines
 
@@ -164,7 +165,28 @@ def test_two_backslashes_after_a_measurement_escape_the_comma(servers: Servers) 
     assert servers.read(database) == line + b"\n"
 
 
-def test_only_influxdb_stores_a_part_of_a_malformed_body(servers: Servers) -> None:
-    database, statuses = servers.write(Write(b"m v=1 1\nmalformed"))
+@pytest.mark.parametrize("line", [b"malformed", rb"m C:\=1 2", b"m v=1 9223372036854775807", b'm,t= s="\nm v=2 2\n"'])
+def test_both_store_the_valid_lines_of_a_malformed_body(servers: Servers, line: bytes) -> None:
+    database, statuses = servers.write(Write(b"m v=1 1\n%b\nm v=3 3" % line))
+    assert (statuses, servers.read(database)) == ((400, 400), b"m v=1 1\nm v=3 3\n")
+    assert [value for _, value in servers.select(database)[0]["series"][0]["values"]] == [1, 3]
+
+
+@pytest.mark.parametrize(
+    ("body", "exists", "words"),
+    [
+        (b"m v=1 1\nbad", True, "partial write: unable to parse "),
+        (b"bad", True, "unable to parse "),
+        (b"m v=1 1", False, "database not found: "),
+    ],
+)
+def test_both_begin_an_error_with_the_same_words(servers: Servers, body: bytes, exists: bool, words: str) -> None:
+    database = servers.write(Write(b""))[0] if exists else "missing"
+    for address in servers.addresses:
+        assert json.loads(send(address, "POST", f"/write?db={database}", body)[1])["error"].startswith(words)
+
+
+def test_only_the_node_stores_the_lines_after_an_open_quote(servers: Servers) -> None:
+    database, statuses = servers.write(Write(b'm s="open 1\nm v=2 2\n'))
     assert statuses == (400, 400)
-    assert ("series" in servers.select(database)[0], servers.read(database)) == (True, b"")
+    assert ("series" in servers.select(database)[0], servers.read(database)) == (False, b"m v=2 2\n")

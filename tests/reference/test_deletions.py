@@ -160,7 +160,7 @@ def test_a_huge_statement_is_refused_before_its_end_is_read(untouched):
 @pytest.mark.parametrize("user", [None, "writer"])
 def test_clients_of_influxdb_find_the_reason_of_a_refusal(untouched, user):
     old, new = (
-        untouched.ask(f"POST {path}", bucket=untouched.name, body=b"m v=1 1\nm v=\n", user=user)
+        untouched.ask(f"POST {path}", bucket=untouched.name, body=b"# note\nm v=\n", user=user)
         for path in ("/write", "/api/v2/write")
     )
     reason = json.loads(old.text)["error"]

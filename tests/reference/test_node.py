@@ -20,6 +20,8 @@ from influxdb_client.client.write_api import SYNCHRONOUS
 
 from etcdmeta import MetaStore
 from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.errors import InvalidTime, NotAcknowledged, ShardUnavailable
+from etcdmeta.node import DatabaseNode
 from etcdmeta.node.data.pages import PAGE_ROWS
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
@@ -120,19 +122,78 @@ def test_influx_import(cluster, tmp_path):
     assert request(f"{two}/read?db=dump") == (200, lines)
 
 
+def make_wide_line(fields):
+    return b"m" * 100_000 + b" " + b",".join(b"f%d=1" % n for n in range(fields)) + b"\n"
+
+
+@pytest.mark.parametrize("lines", [2, 1000, pytest.param(50_000, marks=pytest.mark.long)])
+def test_valid_lines_beside_bad_ones_are_stored_at_every_door(cluster, lines):
+    one, two, port = cluster
+    doors = [f"{one}/write?db=", f"{one}/api/v2/write?bucket="]
+    doors += [door.replace(one, f"127.0.0.1:{port}") for door in doors]
+    good = [b"m,host=%s v=%di %d\n" % (b"h" * 80, n, n) for n in range(lines)]
+    body = b"".join([good[0], b'log text="Gr\xfc\xdfe" 1\n', b'm s="open 1\n', *good[1:], b"disk C:\\=1 1"])
+    for number, door in enumerate(doors):
+        name = f"partial{lines}-{number}"
+        request(f"127.0.0.1:{port}/query", f'q=CREATE DATABASE "{name}"'.encode())
+        sent = (compress(body, 1), {"Content-Encoding": "gzip"}) if number % 3 else (body,)
+        status, text = request(door + name, *sent)
+        assert request(f"{two}/read?db={name}") == (200, b"".join(good).decode()), door
+        assert status == 400
+        assert text.startswith(f"partial write: unable to parse line 2, and 2 more (3, {lines + 3}); the text must be")
+
+
+def test_partial_write_is_said_only_if_sending_again_cannot_help(cluster, monkeypatch):
+    one, _, port = cluster
+    request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE words WITH DURATION 1d")
+    for body, start, stored in [
+        (b"a\nb", "unable to parse line 1, and 1 more (2);", 0),
+        (b"a v=1\nold v=1 1", "partial write: 1 of 2 points are not acknowledged", 1),
+        (b"b v=1\nseconds v=1 1767225600", "partial write: 1 of 2 points are not acknowledged", 2),
+        (b"c v=1\nold v=1 1\nbad", "partial write: unable to parse line 3; 1 of 2 points are not acknowledged", 3),
+        (make_wide_line(3000) + b"d v=1", "partial write: unable to parse line 1; each field counts", 4),
+    ]:
+        status, text = request(f"{one}/write?db=words", body)
+        assert (status, text[: len(start)]) == (400, start)
+        assert request(f"{one}/read?db=words")[1].count("\n") == stored
+
+    async def fail(*_, **__):
+        raise NotAcknowledged.from_failures([([0], InvalidTime("early")), ([1], ShardUnavailable("down"))], 2)
+
+    monkeypatch.setattr(DatabaseNode, "write_async", fail)
+    status, text = request(f"{one}/write?db=words", b"m v=1\nm v=2\nbad")
+    # Telegraf would discard its batch after these words, whatever the status.
+    assert (status, "partial write" in text, "unable to parse" in text) == (503, False, False)
+
+
+def test_a_missing_database_has_the_words_of_influxdb(cluster):
+    one, _, port = cluster
+    for host in (one, f"127.0.0.1:{port}"):
+        for target, body in [
+            ("write?db=none", b"m v=1"),
+            ("write?db=none", b"bad"),
+            ("write?db=none&format=arrow", b""),
+            ("api/v2/write?bucket=none", b"m v=1"),
+            ("read?db=none", None),
+            *([("query?db=none", b"q=DROP MEASUREMENT m")] if host == one else []),
+        ]:
+            status, text = request(f"{host}/{target}", body)
+            assert (status, text.startswith("database not found: "), "none" in text) == (404, True, True), target
+
+
 @pytest.mark.long
 def test_refusals_store_nothing(cluster):
     one, two, port = cluster
     request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE strict")
     for url, body, status, text in [
         ("write?db=strict", b"m v=1 1767225600", 400, "precision=s"),  # first, while 1970 has no shard group
-        ("write?db=strict", b"m v=1 1\nm v=\n", 400, "line 2"),
+        ("write?db=strict", b"# note\nm v=\n", 400, "line 2"),
+        ("write?db=strict", b"# DDL\nCREATE DATABASE other\n# DML\nm v=1 1\n", 400, "influx -import"),
         ("write?db=strict&precision=d", b"m v=1 1", 400, "precision"),
         ("write?db=strict&min_copies=2", b"m v=1 1", 400, "min_copies"),
         ("write?db=strict&min_copies=two", b"m v=1 1", 400, "invalid value for min_copies: 'two'"),
         ("write?db=strict&min_copies=0", b"m v=1 1", 400, "at least 1"),
         ("write?db=strict", b"# note\rm v=1 1\r", 400, "replace each CR"),
-        ("write?db=strict", (b"m" * 20_000 + b" v=1 2\n") * 300 + b"m", 400, "line 301"),
         ("write?db=strict&rp=none", b"m v=1 1", 404, "none"),
         ("write?db=none", b"", 404, "no database"),
         ("read?db=none", None, 404, "no database"),
@@ -150,7 +211,7 @@ def test_refusals_store_nothing(cluster):
         ("shard/write", b"[]", 400, "ticket"),
         ("shard/write?ticket=1.1.1.1.1.1", b"[" * 50_000, 400, "invalid rows"),
         ("shard/write?ticket=1.1.1.1.1.1", b'[["soon", "m", "v", 1, "1"]]', 400, "invalid rows"),
-        ("write?db=strict", b"m" * 100_000 + b" " + b",".join(b"f%d=1" % n for n in range(3000)), 413, "too many"),
+        ("write?db=strict", make_wide_line(1500) * 2, 413, "too many"),
         ("read?db=strict&start=1767614700000", None, 400, "multiply milliseconds by 1000000"),
         ("aggregate?db=strict&field=v&end=1767614700000000", None, 400, "multiply microseconds by 1000,"),
     ]:
@@ -199,7 +260,7 @@ def test_large_writes_are_sent_in_batches(cluster):
     status, text = request(f"{one}/write?db=large&min_copies=2", lines.encode())
     assert (status, text[:10]) == (400, "550 of 550")
     status, text = request(f"{one}/write?db=large", f"expired v=1 1\n{lines}expired v=1 2".encode())
-    assert (status, text[:8]) == (400, "2 of 552")
+    assert (status, text[:23]) == (400, "partial write: 2 of 552")
     assert request(f"{one}/read?db=large") == (200, lines)
 
 

@@ -1,4 +1,4 @@
-"""Both parsers together give the points or the error that the plain one gives alone."""
+"""Both parsers together give the points and the error that the plain one gives alone."""
 
 from unittest.mock import patch
 
@@ -10,7 +10,7 @@ from etcdmeta.errors import PointsRefused
 from etcdmeta.model.routing import series_key
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.reference import parsing
-from etcdmeta.reference.line_protocol import PRECISIONS, TimeScale, parse
+from etcdmeta.reference.line_protocol import MAX_POINT_FIELDS, PRECISIONS, BadLines, TimeScale, parse
 from etcdmeta.reference.simple_lines import parse_few_simple_lines, parse_simple_lines
 from tests.sizes import examples
 
@@ -45,7 +45,7 @@ ODD_ENDS = ["", "\r", '\n# "\n', "\n#\udcff\n", "\n#\rm v=1\n"]
 
 
 def mostly(usual, odd):
-    """One malformed line hides all that follow it, so they must be rare."""
+    """A line has many parts, and most lines must be valid."""
     return st.sampled_from(usual * (20 * len(odd) // len(usual)) + odd)
 
 
@@ -68,22 +68,31 @@ def read_plainly(body, precision):
 
 
 def read_fast(body, precision):
-    for piece in parsing.parse_pieces(body, TimeScale.from_precision(precision, NOW)):
+    bad_lines = BadLines()
+    for piece in parsing.parse_pieces(body, TimeScale.from_precision(precision, NOW), bad_lines):
         piece.validate(full=True)
         assert not piece["series"].dictionary.null_count
         yield from piece.to_pylist()
+    if bad_lines.count:
+        raise bad_lines.explain()
 
 
 def read_short(body, precision):
-    for point in parsing.parse_short(body, TimeScale.from_precision(precision, NOW)):
+    bad_lines = BadLines()
+    for point in parsing.parse_short(body, TimeScale.from_precision(precision, NOW), bad_lines):
         yield {"time": point.time, "series": point.series, "fields": list(point.fields.items())}
+    if bad_lines.count:
+        raise bad_lines.explain()
 
 
 def find_outcome(points):
+    found = []
     try:
-        return list(points)
+        for point in points:
+            found.append(point)  # noqa: PERF402 - the points before the error count
     except PointsRefused as error:
-        return str(error)
+        return found, str(error)
+    return found, ""
 
 
 def compare(text, precision="ns", piece_bytes=100_000):
@@ -92,6 +101,7 @@ def compare(text, precision="ns", piece_bytes=100_000):
     with patch.multiple(parsing, _MIN_FAST_BYTES=0, _PIECE_BYTES=piece_bytes):
         assert find_outcome(read_fast(body, precision)) == expected, body
     assert find_outcome(read_short(body, precision)) == expected, body
+    return expected
 
 
 @settings(max_examples=examples(200))
@@ -118,6 +128,54 @@ def test_random_bodies(text, precision, piece_bytes):
 def test_each_oddity_between_simple_lines(line, parts, precision):
     for part in parts:
         compare(f'first s="a b" 1\n{line.format(part)}\nlast s="c,d" 2', precision)
+
+
+@pytest.mark.parametrize("piece_bytes", [20, 100_000])
+@pytest.mark.parametrize(
+    "line",
+    [
+        *(
+            "m",
+            "m v=",
+            "m,t= v=1",
+            "m,t=1,t=2 v=1",
+            "disk C:\\=1 1",
+            "m v=C:\\",
+            "m,t=a\\\ninside v=1 1",
+            "m v=1 5 6",
+            "m v=1\rm v=2",
+            "#\rm v=1",
+        ),
+        *('m s="\udce4"', "m,t=\udce4 v=1", f"m v={2**63}i", "m v=NaN", f"m v=1 {MAX_TIME}", "CREATE DATABASE d"),
+        *('m s="open 1', 'm s="', 'm s="C:\\" 1', 'm s="a"b" 1', 'm,t="a b v=1', 'm s="a",t="open'),
+        # A bad line with a string of several lines, one of which looks like a point.
+        *('m s="\udce4\ninside v=1 1\n" 1', 'm C:\\=1,s="\ninside v=1 1\n",v=1', 'm,t= s="\ninside v=1 1\n"'),
+        *('m s="\ninside v=1 1\n" 1.5', 'm s="\ninside v=1 1\n",v=NaN', f'm s="\ninside v=1 1\n" {2**63}'),
+        pytest.param("m " + "v=1," * MAX_POINT_FIELDS + "w=1e999", id="behind the fields of a first point"),
+    ],
+)
+def test_a_bad_line_costs_only_itself(line, piece_bytes):
+    for value in ('"x"', '""', '" x"', '", 1"', "1"):
+        points, error = compare(f"a v=1 1\n{line}\nb v=1 2\nc s={value} 3\nbad", piece_bytes=piece_bytes)
+        assert [point["series"] for point in points] == ["a", "b", "c"]
+        assert error.startswith("unable to parse line 2, and ")
+
+
+def test_the_error_names_only_the_first_bad_lines():
+    points, error = compare('bad\nm v=1\nm s="\nm v=2\n"\n' * 1200)
+    assert len(points) == 2400
+    assert error.startswith("unable to parse line 1, and 1,199 more (6, 11, 16, 21, 26, 31, 36, 41, 46, ...); expected")
+    assert len(error) < 300
+
+
+def test_a_body_of_only_bad_lines_is_read_in_steps():
+    with patch.object(parsing, "_PIECE_BYTES", 100):
+        assert len(list(parsing.parse_pieces(b"bad\n" * 250, TimeScale(1, NOW), BadLines()))) == 10
+
+
+def test_a_line_in_latin_1_leaves_the_others_to_the_fast_parser():
+    body = b'a v=1\nm s="\xe4"\nb v=1\n'
+    assert parse_simple_lines(body, 0, len(body), TimeScale(1, NOW)).starts.to_pylist() == [0, 14]
 
 
 def test_usual_lines_do_not_need_the_plain_parser():

@@ -45,11 +45,12 @@ def make_request(text, plain_lines):
 
 def predict(request):
     """The status and the stored values, according to the plain parser."""
+    status, points = 204, []
     try:
-        points = list(parse(request.body, "ns", 0))
+        points.extend(parse(request.body, "ns", 0))
     except PointsRefused:
-        return 400, {}
-    return 204, {
+        status = 400
+    return status, {
         (series_key(point.measurement, point.tags).decode(), field): value
         for point in points
         for field, value in point.fields.items()

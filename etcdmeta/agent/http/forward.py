@@ -202,6 +202,8 @@ class DataForwarder:
     async def _read_start(self, answer: aiohttp.ClientResponse) -> bytes:
         """The first bytes of an answer. Raises `Unavailable` if they contradict the metadata."""
         start = await _read_up_to(answer, _START_BYTES)
+        if "X-Reason" in answer.headers:  # It is built on etcdmeta, and may know of a drop before this agent does.
+            return start
         is_gzip = answer.headers.get("Content-Encoding") == "gzip"
         if _NO_DATABASE.match(zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(start) if is_gzip else start):
             raise Unavailable(

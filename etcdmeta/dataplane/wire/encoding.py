@@ -24,6 +24,8 @@ REASON_HEADER = "X-Reason"
 CAN_WAIT_HEADER = "X-Can-Wait"
 """The sender of a write understands `NodeBusy`, and an answer that begins with reports of progress."""
 PROGRESS_HEADER = "X-Progress"
+PARTIAL_WRITE = "partial write: "
+"""Tells InfluxDB's clients that all points are stored which ever can be."""
 _RETRY_AFTER_SECONDS = 1
 MAX_BODY_BYTES = 500_000_000
 """For what a shard stores, and what a program selects from it."""
@@ -87,15 +89,29 @@ def format_error(error: errors.EtcdMetaError) -> str:
 
 def encode_error(error: errors.EtcdMetaError, status: HTTPStatus | None = None) -> web.Response:
     """``{"error": "…"}``, as InfluxDB answers. Its clients repeat a write after 5xx, and discard it after 4xx."""
-    cause = error
-    if isinstance(error, errors.NotAcknowledged) and not error.is_retryable:
-        _, cause = error.failures[0]
+    cause = _find_cause(error)
     if status is None:
         status = next((code for kind, code in _STATUSES if isinstance(cause, kind)), HTTPStatus.SERVICE_UNAVAILABLE)
     headers = {REASON_HEADER: error.reason}
     if is_busy(error):
         headers = {REASON_HEADER: errors.NodeBusy.reason, "Retry-After": str(_RETRY_AFTER_SECONDS)}
-    return web.json_response({"error": format_error(error)}, status=status, headers=headers)
+    return web.json_response({"error": format_for_clients(error)}, status=status, headers=headers)
+
+
+def format_for_clients(error: errors.EtcdMetaError) -> str:
+    """Begins with the words that InfluxDB's clients look for, if there are any for this error."""
+    cause, text = _find_cause(error), format_error(error)
+    if isinstance(cause, errors.DatabaseNotFound):
+        return "database not found: " + text.removeprefix("database not found: ")
+    if cause is not error and isinstance(cause, errors.PointsRefused | errors.InvalidTime):
+        return PARTIAL_WRITE + text
+    return text
+
+
+def _find_cause(error: errors.EtcdMetaError) -> errors.EtcdMetaError:
+    if isinstance(error, errors.NotAcknowledged) and not error.is_retryable:
+        _, error = error.failures[0]
+    return error
 
 
 def is_busy(error: BaseException) -> bool:

@@ -38,6 +38,8 @@ def database():
             server.last_request = self
             self.send_response(server.status)
             self.send_header("Retry-After", "1")
+            if server.reason:
+                self.send_header("X-Reason", server.reason)
             self.end_headers()
             self.wfile.write(server.answer)
 
@@ -46,7 +48,7 @@ def database():
 
     with Server(("127.0.0.1", 0), Handler) as server:
         server.bodies, server.url = [], f"http://127.0.0.1:{server.server_port}"
-        server.status, server.answer = 204, b""
+        server.status, server.answer, server.reason = 204, b"", ""
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server
         server.shutdown()
@@ -231,3 +233,12 @@ def test_a_wrong_certificate_of_the_database_is_named(http_agent, tmp_path):
     for request in ("POST /write", "GET /read"):
         answer = ask(port, request, db="d")
         assert (answer.status, "its certificate is not accepted" in answer.text) == (503, True), answer.text
+
+
+def test_a_node_that_knows_of_a_drop_before_the_agent_is_not_taken_for_a_stock_influxd(http_agent, database):
+    store, port = http_agent(data_url=database.url)
+    store.create_database("d")
+    database.status, database.answer = 404, b'{"error": "database not found: d"}'
+    assert ask(port, "POST /write", db="d", body=b"m v=1").status == 503
+    database.reason = "DATABASE_NOT_FOUND"
+    assert ask(port, "POST /write", db="d", body=b"m v=1").status == 404
