@@ -90,7 +90,7 @@ class _OpenDatabase(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        body = b'{"results": []}'
+        body = b'{"results": [{"series": [{"name": "would_delete"}]}]}'
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

@@ -197,6 +197,8 @@ def test_data_is_forwarded(start_server: StartServer, http_agent: StartAgent) ->
     assert ask(port, "POST /write", **points, **reader).status == 403
     assert ask(port, "POST /write", **points, precision="s", x="1;db=e", **writer).status == 204
     assert ask(port, "POST /write", body=b"bad", **writer).status == 400
+    assert "would ignore dry_run" in ask(port, q="DELETE FROM m", dry_run="true", **writer).text
+    assert "would ignore min_copies" in ask(port, "POST /write", body=b"m v=1", min_copies="2", **writer).text
     assert len(ask(port, q="SELECT v FROM m", **reader).results[0]["series"][0]["values"]) == 2
     queries = """SHOW measurements; SHOW MEASUREMENTS WITH MEASUREMENT =~ /(?i)M/ LIMIT 100; SHOW TAG KEYS FROM "m";
         SHOW TAG VALUES FROM "m" WITH KEY = "h"; SHOW TAG VALUES ON d WITH KEY IN (h, i) WHERE h != 'a';

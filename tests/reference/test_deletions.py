@@ -193,6 +193,10 @@ def test_a_separate_agent_checks_privileges(rig, database):
                 assert database.ask(f"{method} /query", q=statement, user=user, port=port).status == 403
         browser = {"User-Agent": "Mozilla/5.0"}
         assert database.ask("GET /query", q=DELETE_ANN, user="admin", port=port, headers=browser).status == 403
+        counted = database.ask(q=DELETE_ANN, user="writer", port=port, dry_run="true")
+        assert counted.results[0]["series"] == [counts("would_delete", 1, 2)]
+        refusal = database.ask("POST /write", user="writer", port=port, min_copies="2", body=b"m v=1 1")
+        assert (refusal.status, "1 of 1 points are not acknowledged" in refusal.text) == (400, True)
         assert database.read() == POINTS
         assert database.ask(q=DELETE_ANN, user="writer", port=port, headers={"X-Acting-For": "admin"}).results
     assert database.read() == OF_BOB + OF_MEMORY

@@ -146,6 +146,13 @@ class DataForwarder:
                     await response.write(chunk)
         return response
 
+    async def try_out(self, request: web.Request, path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
+        """Posts without a body, with the client's credentials. Returns the status and the start of the answer."""
+        headers = _select(self._select_request_headers(request), ("Authorization",))
+        _translate_to_v1(headers)
+        async with self._ask(request, "POST", path, headers, params=parameters) as answer:
+            return answer.status, await _read_up_to(answer, _MAX_REFUSAL_BYTES)
+
     def _select_request_headers(self, request: web.Request) -> dict[str, str]:
         """A node's token stays on this machine."""
         headers = _select(request.headers, _REQUEST_HEADERS)

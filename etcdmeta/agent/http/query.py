@@ -28,6 +28,7 @@ from etcdmeta.agent.http.cluster_state import is_fault_of_statement, make_reques
 from etcdmeta.agent.http.cuts import has_begun_response
 from etcdmeta.agent.http.forms import Form, read_form
 from etcdmeta.agent.http.forward import DataForwarder
+from etcdmeta.agent.http.own_parameters import require_known
 from etcdmeta.agent.http.query_forms import (
     NOT_EXECUTED,
     encode_results,
@@ -39,7 +40,7 @@ from etcdmeta.agent.http.reads import READ_PATHS, get_read_database
 from etcdmeta.agent.http.refusal_reasons import ERROR_HEADER, format_error_header
 from etcdmeta.agent.http.server import Handler, error_response
 from etcdmeta.agent.http.web_pages import is_from_browser
-from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH, get_write_parameters
+from etcdmeta.agent.http.write_v2 import WRITE_PATH, WRITE_V2_PATH, find_dry_run, get_write_parameters
 from etcdmeta.agent.status import AgentInfo
 from etcdmeta.commands.base import Command
 from etcdmeta.errors import (
@@ -137,6 +138,7 @@ class InfluxApi:
             raise make_missing_database_error(database)
         with self._open_buffer() as body:
             await read_body(request, body, MAX_WRITE_BYTES)
+            await require_known(self._forwarder, request, parameters)
             return await self._forwarder.forward(request, WRITE_PATH, parameters, body)
 
     async def _read(self, forwarder: DataForwarder, path: str, request: web.Request) -> web.StreamResponse:
@@ -179,6 +181,8 @@ class InfluxApi:
                 error = f"database not found: {missing}"
                 return encode_results(request, form, [error if each is failed else NOT_EXECUTED for each in statements])
         parameters = {name: value for name, value in form.items() if name not in ("q", "params")}
+        if any(statement.deletes_points for statement in statements):
+            await require_known(self._forwarder, request, parameters)
         text = "; ".join(statement.text for statement in statements)
         return await self._forwarder.forward(
             request, request.path, parameters, {"q": text}, _name_client(request, user)
@@ -262,13 +266,16 @@ def _check_dry_run(form: Form, statements: Sequence[Statement]) -> None:
     """Somebody who knows ``dry_run`` from ``DROP MEASUREMENT`` must not lose a database by trying it there."""
     if any(statement.deletes_points for statement in statements):
         form.is_dry_run()  # The database cannot check this, because it gets only one value of each parameter.
-    changes_metadata = any(not (each.is_read_only or isinstance(each.action, DataAccess)) for each in statements)
-    if changes_metadata and form.parameters.get("dry_run", "false") != "false":
+    changes = [statement for statement in statements if not statement.is_read_only]
+    for name in find_dry_run(form.parameters) if changes else ():
+        if name != "dry_run":
+            raise InvalidInput(f"a query has no parameter {name!r}", value=name, remedy="write dry_run=true")
+    if form.dry_runs - {"false"} and not all(statement.deletes_points for statement in changes):
         raise InvalidInput(
-            "statements about metadata have no dry run over HTTP",
+            "this query has no dry run over HTTP",
             value=form.parameters["dry_run"],
             rule="dry_run is for DELETE, DROP SERIES and DROP MEASUREMENT",
-            remedy="use --dry-run on the command line: `etcdmeta query --help`",
+            remedy="for statements about metadata, use --dry-run on the command line: `etcdmeta query --help`",
         )
 
 

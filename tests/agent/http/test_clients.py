@@ -242,3 +242,50 @@ def test_a_node_that_knows_of_a_drop_before_the_agent_is_not_taken_for_a_stock_i
     assert ask(port, "POST /write", db="d", body=b"m v=1").status == 503
     database.reason = "DATABASE_NOT_FOUND"
     assert ask(port, "POST /write", db="d", body=b"m v=1").status == 404
+
+
+@pytest.mark.parametrize(
+    ("request_line", "parameters", "status", "text"),
+    [
+        *(
+            ("POST /query", {"q": statement, "dry_run": "true"}, 400, "would ignore dry_run")
+            for statement in ("DELETE FROM precious", "DROP SERIES FROM precious", "DROP MEASUREMENT precious")
+        ),
+        ("GET /query", {"q": "SELECT v FROM m; DELETE FROM precious", "dry_run": "true"}, 400, "would ignore dry_run"),
+        ("POST /query", {"q": "DELETE FROM precious", "dry-run": "true"}, 400, "write dry_run=true"),
+        ("POST /query", {"q": "DROP DATABASE d", "dryRun": "true"}, 400, "write dry_run=true"),
+        ("POST /query", {"q": "SELECT v INTO precious FROM m", "dry_run": "true"}, 400, "dry_run is for DELETE"),
+        ("POST /query", {"q": "DELETE FROM precious", "min_copies": "2"}, 400, "would ignore min_copies"),
+        ("POST /write", {"dry_run": "true", "body": b"precious v=1"}, 400, "has no dry run"),
+        # After a status of 4xx, a collector would discard its points.
+        ("POST /write", {"min_copies": "2", "body": b"precious v=1"}, 503, "would ignore min_copies"),
+        ("POST /api/v2/write", {"min_copies": "2", "body": b"precious v=1"}, 503, "would ignore min_copies"),
+    ],
+)
+def test_no_parameter_of_ours_goes_to_a_database_that_ignores_it(
+    http_agent, database, request_line, parameters, status, text
+):
+    store, port = http_agent(data_url=database.url)
+    store.create_database("d")
+    database.status, database.answer = 200, b'{"results": [{"statement_id": 0}]}'
+    answer = ask(port, request_line, db="d", bucket="d", **parameters)
+    assert b"precious" not in b"".join(database.bodies)
+    assert (answer.status, text in answer.text) == (status, True), answer.text
+    assert store.read_consistent().find_database("d")
+
+
+def test_the_defaults_of_our_parameters_suit_every_database(http_agent, database):
+    store, port = http_agent(data_url=database.url)
+    store.create_database("d")
+    assert ask(port, db="d", q="DELETE FROM m", dry_run="false", min_copies="1").status == 204
+    assert ask(port, "POST /write", db="d", min_copies="1", body=b"m v=1").status == 204
+    assert ask(port, db="d", q="SELECT v FROM m", dry_run="true").status == 204
+    assert len(database.bodies) == 3
+
+
+def test_a_busy_database_is_not_taken_for_one_without_a_dry_run(http_agent, database):
+    store, port = http_agent(data_url=database.url)
+    store.create_database("d")
+    database.status = 503
+    assert ask(port, db="d", q="DELETE FROM precious", dry_run="true").status == 503
+    assert b"precious" not in b"".join(database.bodies)
