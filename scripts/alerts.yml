@@ -722,7 +722,7 @@ groups:
       - alert: EtcdmetaOtherTrouble
         expr: >-
           max by (job, trouble, severity) (
-          etcdmeta_cluster_trouble{trouble=~"member-out-of-step|no-cluster|other-etcd|old-release|shards-orphan|shards-surplus|shard-size"}
+          etcdmeta_cluster_trouble{trouble=~"member-out-of-step|no-cluster|other-etcd|old-release|shards-orphan|shards-surplus|shard-size|never-run"}
           unless (etcdmeta_cluster_trouble{trouble="old-release"} and on (job) etcdmeta_problem{reason="SCHEMA_TOO_NEW"}))
           unless on (job) job:etcdmeta_unsettled
         for: 5m

@@ -147,6 +147,9 @@ class Agent:
     cache file.
     """
 
+    _runs_no_queries = False
+    """A subclass sets it if it knows that of its database. See `Liveness`."""
+
     def __init__(
         self,
         config: AgentConfig,
@@ -683,6 +686,7 @@ class Agent:
                 metrics_address=self._metrics_address(),
                 database_unchecked=self._is_database_unchecked,
                 insecure=config.insecure,
+                runs_no_queries=self._runs_no_queries,
                 cluster_clock=self._clock,
                 other_etcd=lambda: self._info.other_etcd_report,
                 load=self._measure_load,

@@ -116,6 +116,7 @@ class Heartbeat:
         metrics_address: str = "",
         database_unchecked: bool = False,
         insecure: bool = False,
+        runs_no_queries: bool = False,
         cluster_clock: ClusterClock | None = None,
         other_etcd: Callable[[], OtherEtcdReport | None] = lambda: None,
         load: Callable[[], NodeLoad | None] = lambda: None,
@@ -135,7 +136,7 @@ class Heartbeat:
         - ``database``: returns the state of the node's database, without waiting. Call `wake` when it changes.
         - ``storage_problems``: the same for the problems of the node's storage.
         - ``disk``: the same for the usage of its disk. Each new result costs a write.
-        - ``metrics_address``, ``database_unchecked``, ``insecure``: see `Liveness`.
+        - ``metrics_address``, ``database_unchecked``, ``insecure``, ``runs_no_queries``: see `Liveness`.
         - ``cluster_clock``: it compares the clocks of the nodes through this heartbeat's record.
         - ``other_etcd``: like ``database``, for the nodes that run the cluster on another etcd.
         - ``load``: returns the node's recent work, at each renewal of the lease. Each new result costs a write.
@@ -185,6 +186,7 @@ class Heartbeat:
         self._metrics_address = metrics_address
         self._database_unchecked = database_unchecked
         self._insecure = insecure
+        self._runs_no_queries = runs_no_queries
         self._cluster_clock = cluster_clock
         self._other_etcd = other_etcd
         self._load = load
@@ -545,6 +547,7 @@ class Heartbeat:
             metrics_address=self._metrics_address,
             database_unchecked=self._database_unchecked,
             insecure=self._insecure,
+            runs_no_queries=self._runs_no_queries,
             clock_report=clock_report,
             other_etcd=self._other_etcd(),
             load=self._load(),

@@ -69,14 +69,19 @@ class NodeOptions:
     ] = None
 
 
+class _NodeWithoutQueries(DatabaseNode):
+    _runs_no_queries = True
+
+
 def run_node_program(
     make_storage: Callable[[Path], AnyStorage],
     routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]],
     *,
     check_write: WriteCheck | None = None,
     jobs: Iterable[Job] = (),
+    runs_no_queries: bool = False,
 ) -> int:
-    """Runs a node with the arguments of this process, and returns the exit code."""
+    """Runs a node with the arguments of this process, and returns the exit code. ``runs_no_queries``: `Liveness`."""
     app = single_command()
 
     @subcommand(app, "node", epilog=_EPILOG)
@@ -92,7 +97,7 @@ def run_node_program(
             storage = _open_storage(make_storage, Path(completed.data_dir or "", "shards"))
             if isinstance(storage, ColumnStorage):
                 share_memory_between_threads()
-            node = DatabaseNode(
+            node = (_NodeWithoutQueries if runs_no_queries else DatabaseNode)(
                 replace(config, disk=config.disk or storage.folder),
                 storage,
                 routes=routes,

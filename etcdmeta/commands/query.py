@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import ClassVar
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
-from etcdmeta.errors import InvalidInput, QueryExists
+from etcdmeta.errors import InvalidInput, QueryExists, Refused
 from etcdmeta.model.entities import ContinuousQuery
 from etcdmeta.model.names import check_printable_name
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 
 ONLY_STORED_NOTICE = (
@@ -15,6 +16,12 @@ ONLY_STORED_NOTICE = (
     "see `etcdmeta help jobs`"
 )
 """A user who relies on a query that never runs is left without data when the raw points expire."""
+
+
+def no_node_runs_queries(snapshot: Snapshot) -> bool:
+    """Whether there are nodes, and each reports `Liveness.runs_no_queries`. Of a node that is down, it is unknown."""
+    reports = (snapshot.liveness(node.id) for node in snapshot.nodes())
+    return bool(snapshot.nodes()) and all(report is not None and report.runs_no_queries for report in reports)
 
 
 class CreateContinuousQuery(Command):
@@ -26,7 +33,7 @@ class CreateContinuousQuery(Command):
     Writes: ``db/D/cq/E``.
     Result: ``database_id``. A notice says that the query is only stored.
     Errors: `DatabaseNotFound`, `QueryExists`, `InvalidName`, `InvalidInput` (an empty text), `RecordTooLarge`,
-    `RecordUnreadable`.
+    `RecordUnreadable`, `Refused` (no node would run it).
     Source: InfluxDB 1.x, CREATE CONTINUOUS QUERY.
     """
 
@@ -40,6 +47,13 @@ class CreateContinuousQuery(Command):
         check_printable_name(self.name, "continuous query")
         _check_text(self.query)
         database = context.snapshot.database(self.database)
+        if no_node_runs_queries(context.snapshot):
+            raise Refused(
+                f"no node of this cluster would run the continuous query {self.name!r}",
+                value=self.name,
+                rule="reference nodes run no continuous queries",
+                remedy="compute the roll-up in a job: `etcdmeta help jobs`",
+            )
         result = {"database_id": database.id}
         existing = database.find_query(self.name)
         if existing is not None:

@@ -8,7 +8,8 @@ from pydantic import Field
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.commands.fingerprint import find_omitted_fields, is_hash_of
-from etcdmeta.errors import InvalidInput, InvalidName, SubscriptionExists
+from etcdmeta.commands.query import no_node_runs_queries
+from etcdmeta.errors import InvalidInput, InvalidName, Refused, SubscriptionExists
 from etcdmeta.model.entities import Subscription
 from etcdmeta.model.names import check_destination, check_printable_name, mask_destination, mask_urls
 from etcdmeta.model.snapshot import PolicyView
@@ -33,7 +34,7 @@ class CreateSubscription(Command):
     Writes: ``rp/P/sub/E``.
     Result: ``database_id``, ``policy_id``. A notice says that the subscription is only stored.
     Errors: `DatabaseNotFound`, `PolicyNotFound`, `SubscriptionExists`, `InvalidName`, `InvalidAddress` (a destination),
-    `InvalidInput` (no destination), `RecordUnreadable`.
+    `InvalidInput` (no destination), `RecordUnreadable`, `Refused` (no node would forward points to it).
     Source: InfluxDB 1.x, CREATE SUBSCRIPTION. Unlike there, creating the same subscription again is no error.
     """
 
@@ -67,6 +68,13 @@ class CreateSubscription(Command):
         for destination in self.destinations:
             check_destination(destination)
         policy = context.snapshot.policy(self.database, self.policy)
+        if no_node_runs_queries(context.snapshot):
+            raise Refused(
+                f"no node of this cluster would forward points to the subscription {self.name!r}",
+                value=self.name,
+                rule="reference nodes forward no points",
+                remedy="let the collectors write to the destinations, too",
+            )
         database = policy.database
         result = {"database_id": database.id, "policy_id": policy.id}
         existing = policy.find_subscription(self.name)

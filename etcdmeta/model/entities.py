@@ -766,6 +766,7 @@ class Liveness(Record):
     - ``insecure``: the agent runs with ``--insecure``, which waives TLS.
     - ``certificate_end``: when the first of the certificates that the node uses expires. 0 if it has none, or if that
       is unknown. ``certificate_setting``: the setting that names its file, such as ``tls-cert``.
+    - ``runs_no_queries``: its database runs no continuous queries, and forwards to no subscriptions. False if unknown.
     """
 
     node_id: Id
@@ -797,6 +798,7 @@ class Liveness(Record):
     insecure: bool = False
     certificate_end: int = 0
     certificate_setting: str = ""
+    runs_no_queries: bool = False
 
     def has_same_problems(self, other: "Liveness") -> bool:
         """Whether both records say the same about the database and the storage."""

@@ -45,10 +45,14 @@ with paused_collection():
 __all__ = ["main"]
 
 
+def _no_routes(_: DatabaseNode) -> Iterable[web.AbstractRouteDef]:
+    return ()
+
+
 def main(
     storage: Callable[[Path], ColumnStorage | ShardStorage] = ParquetStorage,
     *,
-    routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]] = lambda _: (),
+    routes: Callable[[DatabaseNode], Iterable[web.AbstractRouteDef]] = _no_routes,
     check_write: WriteCheck | None = None,
     jobs: Iterable[Job] = (),
 ) -> NoReturn:
@@ -67,7 +71,12 @@ def main(
 
     raise SystemExit(
         run_node_program(
-            open_storage, lambda node: [*routes(node), *make_routes(node)], check_write=check_write, jobs=jobs
+            open_storage,
+            lambda node: [*routes(node), *make_routes(node)],
+            check_write=check_write,
+            jobs=jobs,
+            # Only through these does a program's own code get the node, from which it could read the queries.
+            runs_no_queries=routes is _no_routes and check_write is None and not jobs,
         )
     )
 

@@ -81,6 +81,7 @@ class TroubleKind(Enum):
     RETENTION = _WARNING, "{}"
     SHARD_SIZE = _WARNING, "{}"
     MOVES_STUCK = _WARNING, "{}"
+    NEVER_RUN = _WARNING, "no node {} {}: {}"  # continuous queries or subscriptions
     FILES_KEPT = _WARNING, "{}"
     ETCD_SPACE = _WARNING, "{}"
     ETCD_DEFECTS = _WARNING, "etcd {} at {}: {}"  # Its release can lose data, or return wrong data.

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from etcdmeta.commands.max_size_notices import warn_of_max_sizes
 from etcdmeta.commands.node_selector_notices import warn_of_node_selectors
+from etcdmeta.commands.query import no_node_runs_queries
 from etcdmeta.commands.shard_size_notices import warn_of_shard_sizes
 from etcdmeta.model.certificates import FirstEnd
 from etcdmeta.model.entities import MAX_NAMED_IDS, NodeProblem
@@ -18,7 +19,7 @@ from etcdmeta.model.expiry import (
     expired_groups,
     max_groups_per_pass,
 )
-from etcdmeta.model.names import name_nodes, pluralize
+from etcdmeta.model.names import list_some, name_nodes, pluralize
 from etcdmeta.model.node_problems import list_problems
 from etcdmeta.model.other_etcd import find_etcd_split, find_move_away
 from etcdmeta.model.releases import can_upgrade, find_too_old_agents, name_agents
@@ -72,6 +73,7 @@ def find_troubles(facts: Facts) -> Iterator[Trouble]:
         yield from _find_plan_troubles(facts.plan_troubles)
         yield from _find_cluster_troubles(snapshot)
         yield from find_policy_troubles(snapshot, now)
+        yield from _find_never_run(snapshot)
 
 
 def _find_down_nodes(facts: Facts, nodes: NodeCounts) -> Iterator[Trouble]:
@@ -166,6 +168,25 @@ def _find_cluster_troubles(snapshot: Snapshot) -> Iterator[Trouble]:
     if differing := count_verification_problems(snapshot)["withheld-rows"]:
         verify = Advice("etcdmeta shard verify", "brings the copies together")
         yield Trouble.of(Kind.COPIES_DIFFER, pluralize(differing, "shard"), steps=[verify])
+
+
+def _find_never_run(snapshot: Snapshot) -> Iterator[Trouble]:
+    """An import or a restore can bring them, and they can be older than the nodes."""
+    if not no_node_runs_queries(snapshot):
+        return
+    databases = snapshot.databases()
+    if queries := [f"{each.name!r} in {db.name!r}" for db in databases for each in db.queries()]:
+        steps = [
+            Advice("etcdmeta help jobs", "says how to compute a roll-up instead"),
+            Advice("etcdmeta cq list", "shows the queries to drop"),
+        ]
+        count = pluralize(len(queries), "continuous query", "continuous queries")
+        yield Trouble.of(Kind.NEVER_RUN, "runs", count, list_some(queries), steps=steps)
+    policies = (policy for database in databases for policy in database.policies())
+    if names := [f"{each.name!r} in {rp.database.name!r}" for rp in policies for each in rp.subscriptions()]:
+        steps = [Advice("etcdmeta sub list", "shows the subscriptions to drop")]
+        count = pluralize(len(names), "subscription")
+        yield Trouble.of(Kind.NEVER_RUN, "forwards points to", count, list_some(names), steps=steps)
 
 
 def find_policy_troubles(snapshot: Snapshot, now: int) -> Iterator[Trouble]:

@@ -144,6 +144,7 @@ FURTHER_ROWS = [
     Row("retention", WARNING, do.shorten_duration, "not deleted 12 expired shard groups", has_way_out=True),
     Row("retention", WARNING, do.keep_expired_group, "1 shard group that expired over 2 h ago"),
     Row("moves-stuck", WARNING, do.move_to_missing_nodes, "no joined node", ["node-selector"], has_way_out=True),
+    Row("never-run", WARNING, do.keep_query_on_reference_nodes, "no node runs 1 continuous query"),
     Row("files-kept", WARNING, do.block_hand_over, "cannot be handed over", has_way_out=True),
 
     Row("job-paused", INFO, do.pause_job, "the job export has been paused", not_on=[STATUS, METRICS]),

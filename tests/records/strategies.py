@@ -273,6 +273,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         metrics_address=_optional(words),
         database_unchecked=st.booleans(),
         insecure=st.booleans(),
+        runs_no_queries=st.booleans(),
         certificate_end=times,
         certificate_setting=words,
         reports_jobs=st.booleans(),

@@ -155,6 +155,7 @@ def _describe_agent(node_id):
         metrics_address="member:9188",
         database_unchecked=True,
         insecure=True,
+        runs_no_queries=True,
         certificate_end=NOW + 365 * DAY,
         certificate_setting="tls-cert",
         clock_report=ClockReport(question=1, answered_revision=1, offset=DAY, is_corrected=True),

@@ -50,8 +50,8 @@ def create(
 ) -> None:
     """Store a continuous query. etcdmeta does not run it.
 
-    Running it is the database's job, and the reference node does not run it. To add regular work to a node, see
-    `etcdmeta help jobs`.
+    Running it is the database's job. A cluster of reference nodes refuses it, because they would not run it. To add
+    regular work to a node, see `etcdmeta help jobs`.
     """
     command = CreateContinuousQuery(database=database, name=name, query=query)
     execute(session, command, show=lambda snap: make_query_listing(snap, [snap.database(database).query(name)]))

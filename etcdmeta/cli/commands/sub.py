@@ -56,7 +56,7 @@ def create(
     """Create a subscription.
 
     It names other servers for the points that are written to a retention policy. It is only stored: forwarding the
-    points is the database's job, and the reference node does not forward them.
+    points is the database's job. A cluster of reference nodes refuses it, because they would not forward them.
     """
     database, rp = parse_full_policy(policy)
     if mode.upper() not in list(SubscriptionMode):

@@ -536,7 +536,7 @@ class Grant(_message.Message):
     def __init__(self, privilege: _Optional[str] = ...) -> None: ...
 
 class Liveness(_message.Message):
-    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd", "load", "problems", "reports_jobs", "jobs", "probes", "insecure", "certificate_end", "certificate_setting")
+    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd", "load", "problems", "reports_jobs", "jobs", "probes", "insecure", "certificate_end", "certificate_setting", "runs_no_queries")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -565,6 +565,7 @@ class Liveness(_message.Message):
     INSECURE_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_END_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_SETTING_FIELD_NUMBER: _ClassVar[int]
+    RUNS_NO_QUERIES_FIELD_NUMBER: _ClassVar[int]
     instance: int
     since: int
     version: str
@@ -593,7 +594,8 @@ class Liveness(_message.Message):
     insecure: bool
     certificate_end: int
     certificate_setting: str
-    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: _Optional[bool] = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[NodeProblem, _Mapping]]] = ..., reports_jobs: _Optional[bool] = ..., jobs: _Optional[_Iterable[_Union[JobReport, _Mapping]]] = ..., probes: _Optional[_Union[ProbeReport, _Mapping]] = ..., insecure: _Optional[bool] = ..., certificate_end: _Optional[int] = ..., certificate_setting: _Optional[str] = ...) -> None: ...
+    runs_no_queries: bool
+    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: _Optional[bool] = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[NodeProblem, _Mapping]]] = ..., reports_jobs: _Optional[bool] = ..., jobs: _Optional[_Iterable[_Union[JobReport, _Mapping]]] = ..., probes: _Optional[_Union[ProbeReport, _Mapping]] = ..., insecure: _Optional[bool] = ..., certificate_end: _Optional[int] = ..., certificate_setting: _Optional[str] = ..., runs_no_queries: _Optional[bool] = ...) -> None: ...
 
 class ProbeReport(_message.Message):
     __slots__ = ("reached_node_ids",)
