@@ -69,6 +69,7 @@ Every error is an `EtcdMetaError`, and most belong to a group that can be caught
     │   ├── LeaseHeld
     │   ├── StaleRoute
     │   ├── GateFileLost
+    │   ├── DropNotSeen
     │   └── ReadOnly
     ├── ClusterProblem                      the stored cluster is missing, damaged, or not the expected one
     │   ├── NotInitialised
@@ -427,6 +428,13 @@ class StaleRoute(Refused):
 
 class GateFileLost(Refused):
     """The file of a node's gate is missing or damaged, so the node's shards may be, too."""
+
+
+class DropNotSeen(Refused):
+    """The name belonged to a database or policy whose owners have not seen its drop. The command can be forced."""
+
+    is_passing = False
+    """Whether those owners may be about to see it. A store waits for them before it raises this error."""
 
 
 class ClusterHeld(Refused):

@@ -59,6 +59,8 @@ FLAT_TABLES: dict[RecordKind, str] = {
     RecordKind.STARTS: "starts",
     RecordKind.LEFTOVERS: "leftovers",
     RecordKind.JOB: "jobs",
+    RecordKind.DROP: "drops",
+    RecordKind.SEEN_DROPS: "seen_drops",
     RecordKind.LIVENESS: "liveness",
 }
 """Kinds that have a table in `Tables`, with its name. Its keys are the ids or names in the records' keys."""

@@ -50,6 +50,8 @@ INDEX_KINDS = frozenset(
         RecordKind.STARTS,
         RecordKind.LEFTOVERS,
         RecordKind.SIZES,
+        RecordKind.DROP,
+        RecordKind.SEEN_DROPS,
         RecordKind.OTHER,
     }
 )

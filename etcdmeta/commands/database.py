@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import ClassVar, Final
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
+from etcdmeta.commands.drops import claim_database_name, record_drop
 from etcdmeta.commands.policy import DurationSetting, SizeSetting, describe_new_policy, describe_policy, new_policy
 from etcdmeta.errors import DatabaseExists
 from etcdmeta.model.byte_sizes import describe_size_setting
@@ -34,11 +35,13 @@ class CreateDatabase(Command):
 
     If the database exists, nothing changes. If an option differs from the existing default policy, the command fails.
 
-    Compares: ``create(name/db/E)=0``, and that there are no keys below ``db/D/``.
-    Writes: ``name/db/E``, ``db/D/info``, ``rp/P/info``, ``db/D/name/E`` of the policy.
+    ``force``: use the name of a dropped database, even if the owners of its shards have not seen the drop.
+
+    Compares: ``create(name/db/E)=0``, that there are no keys below ``db/D/``, and no new ones below ``drop/``.
+    Writes: ``name/db/E``, ``db/D/info``, ``rp/P/info``, ``db/D/name/E`` of the policy; ``force`` deletes ``drop/P``.
     Result: ``database_id``, ``policy_id``.
     Errors: `DatabaseExists`, `InvalidName`, `ReplicationFactorTooLow`, `DurationTooLow`, `IncompatibleDurations`,
-    `InvalidInput` (shards per group, the sizes, node selectors), `RecordUnreadable`.
+    `InvalidInput` (shards per group, the sizes, node selectors), `DropNotSeen`, `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE DATABASE … WITH.
     """
 
@@ -55,6 +58,7 @@ class CreateDatabase(Command):
     node_selector: Mapping[str, str] | None = None
     move_after: DurationSetting = None
     move_to: Mapping[str, str] | None = None
+    force: bool = False
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_name(self.name, "database")
@@ -76,11 +80,12 @@ class CreateDatabase(Command):
         if existing is not None:
             return self._check_existing(existing)
 
+        builder = TransactionBuilder()
+        notices = claim_database_name(builder, context.snapshot, self.name, force=self.force)
         ids = context.ids.take(database=1, policy=1)
         database_id, policy_id = ids["database"][0], ids["policy"][0]
         policy = policy.model_copy(update={"id": policy_id, "database_id": database_id})
         database = Database(id=database_id, name=self.name, default_policy_id=policy_id)
-        builder = TransactionBuilder()
         builder.require_absent(name_key)
         builder.require_empty_range(*keys.database_range(database_id))
         builder.put(name_key, encode_name_ref(database_id))
@@ -90,7 +95,7 @@ class CreateDatabase(Command):
         return builder.build(
             f"created database {self.name!r} with policy {describe_policy(policy)}",
             {"database_id": database_id, "policy_id": policy_id},
-            notices=describe_new_policy(context, self.name, policy),
+            notices=notices + describe_new_policy(context, self.name, policy),
         )
 
     def _check_existing(self, database: DatabaseView) -> PreparedTransaction:
@@ -112,7 +117,7 @@ class CreateDatabase(Command):
     def _describe_differences(self, policy: PolicyView | None) -> list[str]:
         """Lists what the existing default policy has instead of the requested options."""
         if policy is None:
-            options = self.model_dump(exclude={"name"}, exclude_none=True)
+            options = self.model_dump(exclude={"name", "force"}, exclude_none=True)
             return ["no default policy"] if options else []
         group_duration = self.group_duration
         if group_duration is not None:
@@ -139,8 +144,8 @@ class DropDatabase(Command):
     This takes three delete operations, however large the database is. Its id is not used again. Commands that write
     below a database compare that the database exists, so nothing can be added to it afterwards.
 
-    Compares: ``mod(name/db/E)``, ``create(db/D/info)``.
-    Writes: deletes ``name/db/E`` and the ranges ``db/D/`` and ``progress/D/``.
+    Compares: ``mod(name/db/E)``, ``create(db/D/info)``, and that nothing below ``db/D/rp/`` has changed.
+    Writes: deletes ``name/db/E`` and the ranges ``db/D/`` and ``progress/D/``; ``drop/P`` if an owner has a gate.
     Result: ``database_id``.
     Errors: `DatabaseNotFound`, `RecordUnreadable`.
     Source: InfluxDB 1.x, DROP DATABASE. Unlike there, a missing database is an error.
@@ -160,4 +165,5 @@ class DropDatabase(Command):
         builder.delete(name_key)
         builder.delete_range(*keys.database_range(database.id))
         builder.delete_range(*keys.progress_range(database.id))
+        record_drop(builder, context.snapshot, database)
         return builder.build(f"dropped database {self.name!r} with all its contents", {"database_id": database.id})

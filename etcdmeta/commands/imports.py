@@ -27,6 +27,7 @@ from etcdmeta.commands.base import (
     unchanged,
 )
 from etcdmeta.commands.cluster import init_cluster
+from etcdmeta.commands.drops import claim_database_name
 from etcdmeta.commands.imported_records import find_published_records
 from etcdmeta.commands.node import finish_node_removal, owned_shards, set_node_state
 from etcdmeta.commands.user import delete_user
@@ -184,10 +185,10 @@ class PublishImport(Command):
     The custom records of the cluster are published in the same way. ``cluster_records``: how many of them this step
     and the earlier ones write together; 0 if this one has none.
 
-    Compares: ``mod(import/I)``, ``create=0`` of each record, and that no node changed.
+    Compares: ``mod(import/I)``, ``create=0`` of each record, that no node changed, and no new ``drop/P``.
     Writes: the records, ``import/I``.
     Result: ``import_id``, ``state``.
-    Errors: `ImportNotFound`, `ImportConflict`, `NodeNotFound`.
+    Errors: `ImportNotFound`, `ImportConflict`, `NodeNotFound`, `DropNotSeen`.
     """
 
     NAME: ClassVar[str] = "publish import"
@@ -216,8 +217,11 @@ class PublishImport(Command):
         published = count_published(snapshot, record)
         for key, value in self.records:
             _check_name_free(snapshot, key)
+            kind, ids = keys.parse_key(key)
+            if kind is RecordKind.DATABASE_NAME:
+                claim_database_name(builder, snapshot, str(ids[0]), force=None)
             builder.require_absent(key).put(key, value)
-            published += keys.parse_key(key)[0] in {RecordKind.NODE, RecordKind.USER, RecordKind.DATABASE}
+            published += kind in {RecordKind.NODE, RecordKind.USER, RecordKind.DATABASE}
         for key, value in self.secrets:
             builder.put(key, value)
         total = record.databases + record.users + len(record.new_nodes)

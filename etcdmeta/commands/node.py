@@ -516,6 +516,8 @@ def delete_node_reports(builder: TransactionBuilder, snapshot: Snapshot, node_id
         builder.delete(keys.verification(node_id))
     if node_id in snapshot.tables.starts:
         builder.delete(keys.starts(node_id))
+    if node_id in snapshot.tables.seen_drops:
+        builder.delete(keys.seen_drops(node_id))
     if node_id in snapshot.tables.size_pages:
         builder.delete_range(*keys.sizes_range(node_id))
 

@@ -8,6 +8,7 @@ from typing import Annotated, Any, ClassVar, Final
 from pydantic import BeforeValidator, PlainValidator
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
+from etcdmeta.commands.drops import claim_policy_name, record_drop
 from etcdmeta.commands.max_size_notices import describe_max_size
 from etcdmeta.commands.node_selector_notices import describe_node_selector
 from etcdmeta.commands.shard_size_notices import describe_accepted_shards, describe_shard_size
@@ -57,11 +58,15 @@ class CreatePolicy(Command):
     ``move_after``, ``move_to``: the age at which a group prefers other nodes, and their labels. A policy has both or
     neither; 0 and empty mean off, and None is as above.
 
-    Compares: ``create(db/D/name/E)=0``, ``create(db/D/info)``; for a default policy ``mod(db/D/info)`` instead.
-    Writes: ``db/D/name/E``, ``rp/P/info``; for a default policy also ``db/D/info``.
+    ``force``: take the name of a dropped policy, or its place as the default, even if the owners of its shards have
+    not seen the drop.
+
+    Compares: ``create(db/D/name/E)=0``; no new ``drop/P``; ``create(db/D/info)``, or its ``mod`` for a default policy.
+    Writes: ``db/D/name/E``, ``rp/P/info``; for a default policy also ``db/D/info``; ``force`` deletes ``drop/P``.
     Result: ``database_id``, ``policy_id``. For the notice of a new default, see `SetDefaultPolicy`.
     Errors: `DatabaseNotFound`, `PolicyExists`, `InvalidName`, `ReplicationFactorTooLow`, `DurationTooLow`,
-    `IncompatibleDurations`, `InvalidInput` (shards per group, the sizes, node selectors), `RecordUnreadable`.
+    `IncompatibleDurations`, `InvalidInput` (shards per group, the sizes, node selectors), `DropNotSeen`,
+    `RecordUnreadable`.
     Source: InfluxDB 1.x, CREATE RETENTION POLICY.
     """
 
@@ -79,6 +84,7 @@ class CreatePolicy(Command):
     node_selector: Mapping[str, str] | None = None
     move_after: DurationSetting = None
     move_to: Mapping[str, str] | None = None
+    force: bool = False
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         policy = new_policy(
@@ -99,13 +105,14 @@ class CreatePolicy(Command):
         if existing is not None:
             return self._check_existing(existing, policy)
 
+        builder = TransactionBuilder()
+        notices = claim_policy_name(builder, database, self.name, default=self.default, force=self.force)
         policy_id = context.ids.take(policy=1)["policy"][0]
         policy = policy.model_copy(update={"id": policy_id, "database_id": database.id})
-        builder = TransactionBuilder()
         builder.require_absent(name_key)
         builder.put(name_key, encode_name_ref(policy_id))
         builder.put(keys.policy_info(database.id, policy_id), encode_record(policy))
-        notices = describe_new_policy(context, self.database, policy)
+        notices += describe_new_policy(context, self.database, policy)
         if self.default:
             notices += _change_default(builder, database, policy_id)
         else:
@@ -156,7 +163,7 @@ class AlterPolicy(Command):
     deletes nothing by itself: `ExpireBySize` does. A ``node_selector`` replaces the old one, and an empty one turns it
     off. It moves no shard. A ``move_after`` of 0, or an empty ``move_to``, turns off both. With them, the service
     ``tiering`` moves the old shards. Each change ends the warning of shards that are far above the shard size, and so
-    does the same ``shard_size``.
+    does the same ``shard_size``. For ``force``, and what a new name or default compares, also see `CreatePolicy`.
 
     Compares: ``mod(rp/P/info)``; for a new name ``mod(name/E1)`` and ``create(name/E2)=0``; for a new default
     ``mod(db/D/info)``.
@@ -185,6 +192,7 @@ class AlterPolicy(Command):
     node_selector: Mapping[str, str] | None = None
     move_after: DurationSetting = None
     move_to: Mapping[str, str] | None = None
+    force: bool = False
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         database = context.snapshot.database(self.database)
@@ -198,8 +206,11 @@ class AlterPolicy(Command):
             self._rename(builder, policy, self.new_name)
             update["name"] = self.new_name
         changed = [f"{field.replace('_', ' ')}: {_format_value(field, value)}" for field, value in update.items()]
-        notices = []
-        if self.default and not policy.is_default:
+        notices, becomes_default = [], self.default and not policy.is_default
+        if "name" in update or becomes_default:
+            name = update.get("name")
+            notices += claim_policy_name(builder, database, name, default=becomes_default, force=self.force)
+        if becomes_default:
             notices += _change_default(builder, database, policy.id)
             changed.append("default")
         result = {"database_id": database.id, "policy_id": policy.id}
@@ -316,11 +327,13 @@ def _describe_long_groups(policy: PolicyView, altered: RetentionPolicy, now: int
 class SetDefaultPolicy(Command):
     """Makes a policy the default of its database. Requests that name no policy use the default.
 
-    Compares: ``mod(db/D/info)``, ``mod(rp/P/info)``.
-    Writes: ``db/D/info``.
+    ``force``: see `CreatePolicy`.
+
+    Compares: ``mod(db/D/info)``, ``mod(rp/P/info)``; no new ``drop/P``.
+    Writes: ``db/D/info``; ``force`` deletes ``drop/P``.
     Result: ``database_id``, ``policy_id``. A notice says if the old default has shard groups, which those requests no
     longer reach.
-    Errors: `DatabaseNotFound`, `PolicyNotFound`.
+    Errors: `DatabaseNotFound`, `PolicyNotFound`, `DropNotSeen`.
     Source: InfluxDB 1.x, ALTER RETENTION POLICY … DEFAULT.
     """
 
@@ -328,6 +341,7 @@ class SetDefaultPolicy(Command):
 
     database: str
     name: str
+    force: bool = False
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         database = context.snapshot.database(self.database)
@@ -337,7 +351,8 @@ class SetDefaultPolicy(Command):
             return unchanged(f"policy {self.name!r} is already the default", result)
         builder = TransactionBuilder()
         builder.require_mod_revision(keys.policy_info(database.id, policy.id), policy.mod_revision)
-        notices = _change_default(builder, database, policy.id)
+        notices = claim_policy_name(builder, database, None, default=True, force=self.force)
+        notices += _change_default(builder, database, policy.id)
         summary = f"made policy {self.name!r} the default of database {self.database!r}"
         return builder.build(summary, result, notices=notices)
 
@@ -347,9 +362,10 @@ class DropPolicy(Command):
 
     The default policy can be dropped, too. The database then has no default policy.
 
-    Compares: ``mod(name/E)``, ``create(rp/P/info)``, ``mod(db/D/info)``, which says which policy is the default.
+    Compares: ``mod(name/E)``, ``create(rp/P/info)``, ``mod(db/D/info)``, which says which policy is the default, and
+    that nothing below ``rp/P/`` has changed.
     Writes: deletes ``name/E`` and the ranges ``rp/P/`` and ``progress/D/P/``; for the default policy also writes
-    ``db/D/info``.
+    ``db/D/info``; ``drop/P`` if an owner has a gate.
     Result: ``database_id``, ``policy_id``.
     Errors: `DatabaseNotFound`, `PolicyNotFound`.
     Source: InfluxDB 1.x, DROP RETENTION POLICY. Unlike there, a missing policy is an error.
@@ -371,6 +387,7 @@ class DropPolicy(Command):
         builder.delete(keys.policy_name(database.id, self.name))
         builder.delete_range(*keys.policy_range(database.id, policy.id))
         builder.delete_range(*keys.progress_range(database.id, policy.id))
+        record_drop(builder, context.snapshot, database, policy)
         notices = []
         if policy.is_default:
             notices = _remove_default(builder, database)

@@ -193,6 +193,8 @@ class Tables(_Table):
     custom_usage: CustomUsage = CustomUsage()
     jobs: PersistentMap[str, Row] = EMPTY_MAP
     starts: PersistentMap[int, Row] = EMPTY_MAP
+    drops: PersistentMap[int, Row] = EMPTY_MAP
+    seen_drops: PersistentMap[int, Row] = EMPTY_MAP
     policies_with_selector: PersistentMap[tuple[int, int], bool] = EMPTY_MAP
 
     def policy(self, database_id: int, policy_id: int) -> PolicyTable | None:

@@ -19,6 +19,7 @@ from google.protobuf.message import DecodeError, Message
 
 from etcdmeta.errors import RecordTooLarge
 from etcdmeta.model.custom_records import CustomRecord
+from etcdmeta.model.drop_records import Drop, SeenDrops
 from etcdmeta.model.entities import (
     ClockReport,
     ClusterRecord,
@@ -114,6 +115,8 @@ _FORMATS: dict[type[Record], _Format] = {
     Leftovers: _Format(RecordKind.LEFTOVERS, pb.Leftovers, ("node_id",)),
     SizeReport: _Format(RecordKind.SIZES, pb.SizeReport, ("node_id", "page")),
     JobRecord: _Format(RecordKind.JOB, pb.Job, ("name",)),
+    Drop: _Format(RecordKind.DROP, pb.Drop, ("id",)),
+    SeenDrops: _Format(RecordKind.SEEN_DROPS, pb.SeenDrops, ("node_id",)),
     Liveness: _Format(RecordKind.LIVENESS, pb.Liveness, ("node_id",)),
     CopyProgress: _Format(RecordKind.PROGRESS, pb.Progress, ("database_id", "policy_id", "shard_id", "node_id")),
 }

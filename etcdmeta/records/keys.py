@@ -133,6 +133,17 @@ def starts(node_id: int) -> bytes:
     return b"state/starts/%016x" % node_id
 
 
+DROPS_RANGE = (b"state/drop/", b"state/drop0")
+
+
+def drop(drop_id: int) -> bytes:
+    return b"state/drop/%016x" % drop_id
+
+
+def seen_drops(node_id: int) -> bytes:
+    return b"state/seen/%016x" % node_id
+
+
 def leftovers(node_id: int) -> bytes:
     return b"state/leftovers/%016x" % node_id
 
@@ -182,6 +193,11 @@ def grant(database_id: int, user_id: int) -> bytes:
 
 def policy_info(database_id: int, policy_id: int) -> bytes:
     return b"state/db/%016x/rp/%016x/info" % (database_id, policy_id)
+
+
+def policies_range(database_id: int) -> tuple[bytes, bytes]:
+    """All records of a database's policies, except their names."""
+    return b"state/db/%016x/rp/" % database_id, b"state/db/%016x/rp0" % database_id
 
 
 def policy_range(database_id: int, policy_id: int) -> tuple[bytes, bytes]:
@@ -356,6 +372,8 @@ class RecordKind(StrEnum):
     LEFTOVERS = "leftovers"
     SIZES = "sizes"
     JOB = "job"
+    DROP = "drop"
+    SEEN_DROPS = "seen drops"
     LIVENESS = "liveness"
     PROGRESS = "progress"
     OTHER = "other"
@@ -402,6 +420,8 @@ _LAYOUTS = {
     RecordKind.LEFTOVERS: b"state/leftovers/%016x",
     RecordKind.SIZES: b"state/sizes/%016x/%016x",
     RecordKind.JOB: b"state/job/%b",
+    RecordKind.DROP: b"state/drop/%016x",
+    RecordKind.SEEN_DROPS: b"state/seen/%016x",
     RecordKind.LIVENESS: b"state/live/%016x",
     RecordKind.PROGRESS: b"state/progress/%016x/%016x/%016x/%016x",
 }

@@ -21,6 +21,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import find_start_count
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication.admission import Admission, CheckedAdmission, DiskChecks, Step
+from etcdmeta.replication.drop_confirmation import NO_SHARD, DropConfirmation
 from etcdmeta.replication.expired_shards import ExpiredShards
 from etcdmeta.replication.gate_checks import GateChecks, check_shard_exists
 from etcdmeta.replication.gate_damage import Damage, KnownDamage, make_refusal
@@ -118,9 +119,11 @@ class Gate:
         self._is_file_failing = False
         self._note = GateNote(self._file.found_note, self._write_note)
         self._checks = None if shard_exists is None else self._make_checks(shard_exists)
+        self._drops = DropConfirmation(store, node_id, self._raise_floor_to_present)
 
     def close(self) -> None:
         """Refuse all further requests. The file is released when the running ones have ended."""
+        self._drops.close()
         with self._floor_lock:
             self._is_closed = True
         with self._left:
@@ -450,6 +453,10 @@ class Gate:
         with self._floor_lock:
             if self._floor.epoch == require_trusted(snapshot).epoch and self._floor.generation < snapshot.generation:
                 self._save_floor(snapshot)
+
+    def _raise_floor_to_present(self) -> None:
+        with self.drop(NO_SHARD):
+            pass
 
     def _try_to_raise_floor(self, snapshot: Snapshot, timeout: float) -> None:
         """For a request that is probably a plain read, which must still work if the file cannot be written."""

@@ -109,6 +109,7 @@ class CommandMethods(ABC):
         node_selector: Mapping[str, str] | str | None = None,
         move_after: AnyDuration | None = None,
         move_to: Mapping[str, str] | str | None = None,
+        force: bool = False,
         timeout: float | None = None,
     ) -> DatabaseView:
         """Create a database and its default retention policy.
@@ -116,6 +117,9 @@ class CommandMethods(ABC):
         The policy is named ``autogen`` and keeps data forever, in one replica, unless the arguments say otherwise. If
         the database exists, it is returned, provided that the arguments match it. The name alone always does. Raises
         `InvalidName`, `DatabaseExists`. For the other settings of the policy, see `create_policy`.
+
+        After a drop of the same name, this waits until the owners of the old shards have seen the drop. If they do not,
+        it raises `DropNotSeen`. ``force`` takes the name anyway, so that they may acknowledge points that are lost.
         """
         outcome = self.execute(
             commands.CreateDatabase(
@@ -130,6 +134,7 @@ class CommandMethods(ABC):
                 node_selector=to_node_selector(node_selector),
                 move_after=to_move_after(move_after),
                 move_to=to_node_selector(move_to),
+                force=force,
             ),
             timeout=timeout,
         )
@@ -154,6 +159,7 @@ class CommandMethods(ABC):
         node_selector: Mapping[str, str] | str | None = None,
         move_after: AnyDuration | None = None,
         move_to: Mapping[str, str] | str | None = None,
+        force: bool = False,
         timeout: float | None = None,
     ) -> PolicyView:
         """Create a retention policy, or return the existing one if the arguments match it.
@@ -165,7 +171,8 @@ class CommandMethods(ABC):
         ``max_size``: written likewise; retention deletes the oldest groups while the policy is larger.
         ``node_selector``: labels, or text such as ``"disk=ssd"``; the copies prefer the nodes that have all of them.
         ``move_after``, ``move_to``: a duration and such labels; the service ``tiering`` moves the groups that ended so
-        long ago to those nodes. Raises `DatabaseNotFound`, `PolicyExists`.
+        long ago to those nodes. ``force``: as in `create_database`, for the name of a dropped policy and for its place
+        as the default. Raises `DatabaseNotFound`, `PolicyExists`, `DropNotSeen`.
         """
         outcome = self.execute(
             commands.CreatePolicy(
@@ -181,6 +188,7 @@ class CommandMethods(ABC):
                 node_selector=to_node_selector(node_selector),
                 move_after=to_move_after(move_after),
                 move_to=to_node_selector(move_to),
+                force=force,
             ),
             timeout=timeout,
         )
@@ -202,6 +210,7 @@ class CommandMethods(ABC):
         node_selector: Mapping[str, str] | str | None = None,
         move_after: AnyDuration | None = None,
         move_to: Mapping[str, str] | str | None = None,
+        force: bool = False,
         timeout: float | None = None,
     ) -> PolicyView:
         """Change the given settings of a policy. Existing shard groups are not changed.
@@ -217,7 +226,7 @@ class CommandMethods(ABC):
         nodes match, and how much is misplaced. `etcdmeta.placement.plan_rebalance` plans the moves of those copies.
 
         A policy has both ``move_after`` and ``move_to``, or neither, so ``"off"`` for one of them turns off both. The
-        ``notices`` say how many bytes will move, and whether they fit.
+        ``notices`` say how many bytes will move, and whether they fit. For ``force``, see `create_policy`.
         """
         outcome = self.execute(
             commands.AlterPolicy(
@@ -234,6 +243,7 @@ class CommandMethods(ABC):
                 node_selector=to_node_selector(node_selector),
                 move_after=to_move_after(move_after),
                 move_to=to_node_selector(move_to),
+                force=force,
             ),
             timeout=timeout,
         )
@@ -245,9 +255,14 @@ class CommandMethods(ABC):
         """Drop a retention policy with its shard groups and subscriptions. Raises `PolicyNotFound`."""
         return self.execute(commands.DropPolicy(database=database, name=name), timeout=timeout)
 
-    def set_default_policy(self, database: str, name: str, *, timeout: float | None = None) -> Outcome:
-        """Make this the policy for reads and writes that name none. Raises `PolicyNotFound`."""
-        return self.execute(commands.SetDefaultPolicy(database=database, name=name), timeout=timeout)
+    def set_default_policy(
+        self, database: str, name: str, *, force: bool = False, timeout: float | None = None
+    ) -> Outcome:
+        """Make this the policy for reads and writes that name none. Raises `PolicyNotFound`, `DropNotSeen`.
+
+        For ``force``, see `create_policy`.
+        """
+        return self.execute(commands.SetDefaultPolicy(database=database, name=name, force=force), timeout=timeout)
 
     # --- Shard groups.
 

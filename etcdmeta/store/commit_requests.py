@@ -75,6 +75,8 @@ class CommitRequest:
     """How many transactions failed because another writer was faster."""
     retry_at: float = 0.0
     """When to try again after a conflict, in seconds of ``time.monotonic()``."""
+    waits_until: float | None = None
+    """Until when the request is prepared again, because the owners may be about to see a drop."""
     attempt: int = 0
     """Number of the current attempt. It is part of the ledger keys and grows only when an attempt is void."""
     last_void: Compare | None = None
@@ -89,6 +91,11 @@ class CommitRequest:
         revision, key = max(zip((entry.revision for entry in voids), self.ledger_keys(), strict=True))
         self.last_void = Compare.create_revision(key, revision)
         self.attempt += 1
+
+    def may_wait(self, now: float) -> bool:
+        """Allows half of the time that was left at the first call, so that a refusal still reaches the caller."""
+        self.waits_until = self.waits_until or (now + self.deadline) / 2
+        return now < self.waits_until
 
     @property
     def is_repeatable(self) -> bool:

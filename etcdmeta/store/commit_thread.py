@@ -36,6 +36,7 @@ from etcdmeta.errors import (
     ClusterDestroyed,
     ClusterRestored,
     CommandTooLarge,
+    DropNotSeen,
     EtcdMetaError,
     Fenced,
     InvalidInput,
@@ -87,6 +88,8 @@ other members answer the requests that they had sent to it only after seven seco
 there is a new leader."""
 SETTLE_INTERVAL_SECONDS = 0.1
 """How often the thread tries to settle a lost answer while etcd is down or full."""
+DROP_INTERVAL_SECONDS = 0.01
+"""How often a request that waits for the owners to see a drop is prepared again."""
 WATCH_DELAY_SECONDS = 0.5
 """How long a round waits for the watch to deliver a commit before it asks etcd whether that commit still exists."""
 LINGER_SECONDS = 0.0002
@@ -221,6 +224,8 @@ class CommitThread:
             except EtcdMetaError as error:
                 if isinstance(error, _FINAL) or not isinstance(error, _MAYBE_OUTDATED):
                     self._answer(request, error)
+                elif isinstance(error, DropNotSeen) and error.is_passing and request.may_wait(time.monotonic()):
+                    request.retry_at = time.monotonic() + DROP_INTERVAL_SECONDS
                 elif is_proven:
                     self._refuse(request, error, snapshot)
                 else:

@@ -23,7 +23,14 @@ from etcdmeta.records.transaction import DeleteRange, RawKeyValue, Write
 from etcdmeta.store.operations import Operation, Outcome
 
 ROUTINE_COMMANDS: Final = frozenset(
-    {"raise start count", "count without push", REPORT_COMMAND, "report verified", "answer verification"}
+    {
+        "raise start count",
+        "count without push",
+        REPORT_COMMAND,
+        "report verified",
+        "answer verification",
+        "confirm drops",
+    }
 )
 """The commands that nodes commit regularly. The screens leave them out, and a large cluster prunes them early.
 

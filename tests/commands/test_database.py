@@ -43,6 +43,7 @@ def test_create_compares_and_writes(cluster: SimulatedCluster) -> None:
     assert set(transaction.compares) == {
         Compare.absent(b"state/name/db/=a%20b"),
         Compare.empty_range(*keys.database_range(d)),
+        Compare.no_new_key(*keys.DROPS_RANGE, cluster.snapshot.revision - 1),
     }
     assert puts(transaction.writes) == {
         b"state/name/db/=a%20b",

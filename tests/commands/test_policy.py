@@ -58,6 +58,7 @@ def test_create_compares_and_writes(cluster: SimulatedCluster, default: bool) ->
     info = keys.database_info(d)
     assert set(transaction.compares) == {
         Compare.absent(keys.policy_name(d, "day")),
+        Compare.no_new_key(*keys.DROPS_RANGE, cluster.snapshot.revision - 1),
         Compare.mod_revision(info, database.mod_revision)
         if default
         else Compare.create_revision(info, database.create_revision),
@@ -207,6 +208,7 @@ def test_rename_compares_and_writes(cluster: SimulatedCluster) -> None:
         Compare.mod_revision(keys.policy_info(d, policy.id), policy.mod_revision),
         Compare.mod_revision(old, policy.name_revision),
         Compare.absent(new),
+        Compare.no_new_key(*keys.DROPS_RANGE, cluster.snapshot.revision - 1),
     }
     assert Delete(old) in transaction.writes
     assert put_keys(transaction.writes) == {new, keys.policy_info(d, policy.id)}
@@ -252,6 +254,7 @@ def test_set_default_compares_and_writes(cluster: SimulatedCluster, command: Com
     transaction = cluster.run(command)
     assert set(transaction.compares) == {
         Compare.mod_revision(keys.database_info(d), policy.database.mod_revision),
+        Compare.no_new_key(*keys.DROPS_RANGE, cluster.snapshot.revision - 1),
         Compare.mod_revision(keys.policy_info(d, policy.id), policy.mod_revision),
     }
     assert put_keys(transaction.writes) == {keys.database_info(d)}
@@ -277,6 +280,7 @@ def test_drop_compares_and_writes(cluster: SimulatedCluster, name: str) -> None:
         Compare.mod_revision(keys.policy_name(d, name), policy.name_revision),
         Compare.create_revision(keys.policy_info(d, policy.id), policy.create_revision),
         Compare.mod_revision(info, policy.database.mod_revision),
+        Compare.unchanged_range(*keys.policy_range(d, policy.id), cluster.snapshot.revision - 1),
     }
     assert {
         Delete(keys.policy_name(d, name)),

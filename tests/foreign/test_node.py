@@ -65,6 +65,15 @@ def test_the_vectors_of_the_page_hold_for_the_client_and_the_library():
         assert int(hashed, 16) % 7 == index
 
 
+def test_a_dropped_name_is_free_when_the_node_has_raised_its_floor(etcd_store, start_agent, start_node):
+    node = start_node(start_agent())
+    etcd_store.create_database("metrics")
+    etcd_store.create_shard_group("metrics", "", NOW)
+    dropped = etcd_store.drop_database("metrics")
+    etcd_store.create_database("metrics", timeout=60)
+    assert json.loads((node.folder / "floor").read_text())["generation"] >= dropped.generation
+
+
 class SlowNode(foreign.Node):
     """Finishes a copy only after `may_finish`, so that writes fall between the export and its end."""
 

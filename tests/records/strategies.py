@@ -5,6 +5,7 @@ from __future__ import annotations
 from hypothesis import strategies as st
 
 from etcdmeta.model.custom_records import CustomRecord
+from etcdmeta.model.drop_records import Drop, SeenDrops
 from etcdmeta.model.durations import Duration
 from etcdmeta.model.entities import (
     ClockReport,
@@ -259,6 +260,15 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         sizes=st.lists(ids, max_size=3).map(tuple),
     ),
     NodeStarts: st.builds(NodeStarts, node_id=ids, count=ids),
+    Drop: st.builds(
+        Drop,
+        id=ids,
+        database=words,
+        policy=words,
+        was_default=st.booleans(),
+        owners=st.lists(ids, max_size=3).map(tuple),
+    ),
+    SeenDrops: st.builds(SeenDrops, node_id=ids, drop_ids=st.lists(ids, max_size=3).map(tuple)),
     JobRecord: st.builds(JobRecord, name=words, paused_at=times, reason=words, resumed_at=times),
     Liveness: st.builds(
         Liveness,

@@ -53,6 +53,8 @@ TABLE: list[tuple[bytes, bytes, RecordRef]] = [
     (keys.verification(A), b"state/verification/" + HEX_A, (RecordKind.VERIFICATION, (A,))),
     (keys.job("a.b"), b"state/job/=a%2Eb", (RecordKind.JOB, ("a.b",))),
     (keys.starts(A), b"state/starts/" + HEX_A, (RecordKind.STARTS, (A,))),
+    (keys.drop(A), b"state/drop/" + HEX_A, (RecordKind.DROP, (A,))),
+    (keys.seen_drops(A), b"state/seen/" + HEX_A, (RecordKind.SEEN_DROPS, (A,))),
     (keys.leftovers(A), b"state/leftovers/" + HEX_A, (RecordKind.LEFTOVERS, (A,))),
     (keys.sizes(A, B), b"state/sizes/" + HEX_A + b"/" + HEX_B, (RecordKind.SIZES, (A, B))),
     (keys.import_(A), b"state/import/" + HEX_A, (RecordKind.IMPORT, (A,))),

@@ -21,6 +21,7 @@ from etcdmeta.commands.damage import (
 )
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.commands.deletion import BeginDeletion, FinishDeletion
+from etcdmeta.commands.drops import ConfirmDrops
 from etcdmeta.commands.file_check import AnswerFileCheck, RequestFileCheck
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import (
@@ -225,7 +226,9 @@ def create_base() -> Base:
         ),
     )
     full = _create_full_group(cluster)
+    confirmation = _drop_unseen(cluster)
     requests = (
+        (confirmation, CreateDatabase(name="dropped")),
         (RollOverShardGroup(group_id=full),),
         (CreateShardGroup(database="sized", at=NOW + 2 * DAY),),
         (AlterPolicy(database="sized", name="autogen", shard_size=0, max_size=15 * 10**5),),
@@ -253,6 +256,16 @@ def _execute(cluster: LocalCluster, commands: Sequence[Command]) -> None:
         submission = Submission(command)
         run_interleaved(cluster, list_snapshot(cluster), [submission])
         assert submission.outcome_name == "changed", submission
+
+
+def _drop_unseen(cluster: LocalCluster) -> ConfirmDrops:
+    """Returns the command that frees the name of the database ``dropped``."""
+    gates = (SetGateUse(node_id=node_id, uses_gate=True) for node_id in (2, 3, 4))
+    _execute(
+        cluster, (*gates, CreateDatabase(name="dropped", replicas=9), CreateShardGroup(database="dropped", at=NOW))
+    )
+    _execute(cluster, (DropDatabase(name="dropped"),))
+    return ConfirmDrops(node_id=2, drop_ids=tuple(list_snapshot(cluster).tables.drops))
 
 
 def _create_full_group(cluster: LocalCluster) -> int:

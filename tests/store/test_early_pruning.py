@@ -11,6 +11,7 @@ from etcdmeta.backup.create import write_backup
 from etcdmeta.backup.sources import read_source
 from etcdmeta.commands.damage import CountWithoutPush, RaiseStartCount
 from etcdmeta.commands.database import CreateDatabase
+from etcdmeta.commands.drops import ConfirmDrops
 from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified, RequestVerification
 from etcdmeta.model.entities import Liveness
@@ -92,6 +93,7 @@ def test_a_pruned_report_that_is_repeated_loses_nothing(store):
     stale = [
         RaiseStartCount(node_id=1, count=2),
         CountWithoutPush(node_id=1, count=1),
+        ConfirmDrops(node_id=1, drop_ids=(1,)),
         AnswerVerification(**ids, request=1, done=1, compared_rows=5),
         ReportVerified(**ids, revision=1, at=1, spans=((7, 8, 1),), solved=(7,)),
         ReportVerified(**ids, revision=2, at=2, spans=((7, 8, 2),), solved=(7,)),

@@ -16,6 +16,7 @@ from etcdmeta.commands.damage import (
     ReportHealingProblem,
 )
 from etcdmeta.commands.deletion import BeginDeletion
+from etcdmeta.commands.drops import ConfirmDrops
 from etcdmeta.commands.file_check import AnswerFileCheck, RequestFileCheck
 from etcdmeta.commands.hold import ReportFiles, ReportMerge
 from etcdmeta.commands.job import PauseJob, ResumeJob
@@ -70,6 +71,7 @@ def fill_newest_cluster(store):
     store.query(f"DROP SHARD {store.create_shard_group('sharded', 'autogen', NOW).shards[0].id}")
     store.propose(plan_decommission(store.snapshot(), [3]))
     store.execute(SetGateUse(node_id=1, uses_gate=True))
+    _drop_unseen(store)
     store.execute(StartMaintenance(node_id=1, duration="1h", reason="new kernel"))
     store.execute(ResumeJob(name="means"))
     store.execute(PauseJob(name="means", reason="it needs too much memory"))
@@ -106,6 +108,14 @@ def _expire_by_size(store):
         sizes = {shard.id: 1 for shard in shards if shard.owner(node_id)}
         store.execute_all(list(ReportSizes.split(node_id, store.snapshot().position.epoch, [0], sizes)))
     store.execute(ExpireBySize(now=NOW, database="limited", policy="autogen"))
+
+
+def _drop_unseen(store):
+    store.execute(SetGateUse(node_id=2, uses_gate=True))
+    policy = store.create_database("dropped", shards_per_group=20).default_policy
+    store.create_shard_group("dropped", "autogen", NOW)
+    store.drop_policy("dropped", "autogen")
+    store.execute(ConfirmDrops(node_id=1, drop_ids=(policy.id,)))
 
 
 def _restore(store):

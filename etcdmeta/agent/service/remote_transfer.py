@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 from etcdmeta.copies.copying import CopyJob, ShardTransfer
 from etcdmeta.copies.sharing import OnProgress, ShareJob, ShareResult
-from etcdmeta.errors import Refused
+from etcdmeta.errors import Refused, WaitTimedOut
+from etcdmeta.replication.drop_confirmation import NO_SHARD
 from etcdmeta.replication.tickets import Destination, Ticket, require_trusted
 from etcdmeta.rpc.pb import node_pb2 as pb
 from etcdmeta.store import MetaStore
@@ -84,7 +85,14 @@ class RemoteTransfer(ShardTransfer):
         await self._run(pb.Task(copy=copy), job)
 
     async def drop(self, shard_id: int) -> None:
-        await self._run(pb.Task(drop=pb.Task.Drop(shard_id=shard_id, ticket=self._make_own_ticket(shard_id))))
+        await self._run(self._make_drop(shard_id))
+
+    def raise_floor(self) -> None:
+        """For `DropConfirmation`. Blocks."""
+        try:
+            _check(self._open(self._make_drop(NO_SHARD)).result.result(self._store.internal.choose_timeout(None)))
+        except TimeoutError:
+            raise WaitTimedOut("the database has not finished a task that only raises its floor") from None
 
     async def shards(self) -> Collection[int]:
         return list((await self._run(pb.Task(list_shards=pb.Task.ListShards()))).shard_ids)
@@ -114,20 +122,26 @@ class RemoteTransfer(ShardTransfer):
             withheld={found.node_id: found.withheld_rows for found in differences if found.withheld_rows},
         )
 
+    def _make_drop(self, shard_id: int) -> pb.Task:
+        return pb.Task(drop=pb.Task.Drop(shard_id=shard_id, ticket=self._make_own_ticket(shard_id)))
+
     def _make_own_ticket(self, shard_id: int) -> str:
         """With its revision, the gate raises its floor to a map that is as new as the decision to remove data."""
         snapshot = self._store.latest()
         cluster = require_trusted(snapshot)
         return str(Ticket(cluster.cluster_id, cluster.epoch, self._node_id, shard_id, 0, snapshot.revision))
 
+    def _open(self, task: pb.Task, job: CopyJob | None = None, progress: ShareProgress | None = None) -> OpenTask:
+        task.id = secrets.randbits(52) + 1  # random, so that a late result fits no task of another stream or agent
+        opened = self.open_tasks[task.id] = OpenTask(Future(), job, progress)
+        if self.is_connected:
+            self._send(task)
+        return opened
+
     async def _run(
         self, task: pb.Task, job: CopyJob | None = None, progress: ShareProgress | None = None
     ) -> pb.FinishTaskRequest:
-        task.id = secrets.randbits(52) + 1  # random, so that a late result fits no task of another stream or agent
-        opened = self.open_tasks[task.id] = OpenTask(Future(), job, progress)
-        finished = asyncio.wrap_future(opened.result)
-        if self.is_connected:
-            self._send(task)
+        finished = asyncio.wrap_future(self._open(task, job, progress).result)
         try:
             result = await asyncio.shield(finished)
         except asyncio.CancelledError:
@@ -135,10 +149,14 @@ class RemoteTransfer(ShardTransfer):
                 self._send(pb.Task(id=task.id, cancel=pb.Task.Cancel()))
                 await asyncio.shield(finished)
             raise
-        if not result.succeeded:
-            why = repr(result.error[:_MAX_ERROR_LENGTH]) if result.error else "a failure without a reason"
-            raise Refused(f"the database reports {why}")
-        return result
+        return _check(result)
+
+
+def _check(result: pb.FinishTaskRequest) -> pb.FinishTaskRequest:
+    if not result.succeeded:
+        why = repr(result.error[:_MAX_ERROR_LENGTH]) if result.error else "a failure without a reason"
+        raise Refused(f"the database reports {why}")
+    return result
 
 
 def _encode_owners(owners: Iterable[Destination]) -> list[pb.Task.Share.Owner]:

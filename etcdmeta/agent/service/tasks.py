@@ -27,6 +27,7 @@ from etcdmeta.errors import (
     PermissionDenied,
     Unavailable,
 )
+from etcdmeta.replication.drop_confirmation import DropConfirmation
 from etcdmeta.replication.gate_file import Floor
 from etcdmeta.replication.gate_start import ShardFiles, check_identity, create_floor
 from etcdmeta.rpc.pb import node_pb2 as pb
@@ -104,6 +105,7 @@ class TaskMethods:
             verify_every=verify_every,
             grace_file=self._info.grace_file,
         )
+        drops = DropConfirmation(self._store, node_id, transfer.raise_floor)
         self._transfer, self._damage_gate, self._copying = transfer, damage_gate, copying
         try:
             copying.start()
@@ -115,6 +117,7 @@ class TaskMethods:
         finally:
             self._transfer = self._damage_gate = None
             transfer.is_connected = False
+            drops.close()
             copying.stop(timeout=0)
         raise Unavailable("the agent has stopped copying shards", remedy="watch again; its log has the cause")
 

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from etcdmeta.cli.commands.rp import MaxSize, MoveAfter, MoveTo, Nodes, ShardSize, ShardsPerGroup
+from etcdmeta.cli.commands.rp import ForceName, MaxSize, MoveAfter, MoveTo, Nodes, ShardSize, ShardsPerGroup
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
@@ -81,6 +81,7 @@ def create(
     nodes: Nodes = None,
     move_after: MoveAfter = None,
     move_to: MoveTo = None,
+    force: ForceName = False,
 ) -> None:
     """Create a database with a default retention policy named autogen."""
     command = CreateDatabase(
@@ -94,6 +95,7 @@ def create(
         node_selector=parse_nodes_option(nodes),
         move_after=to_move_after(move_after),
         move_to=parse_nodes_option(move_to),
+        force=force,
     )
     execute(session, command, show=lambda snap: make_database_listing([snap.database(name)]))
 

@@ -86,6 +86,10 @@ MoveTo = Annotated[
         help="The labels of the nodes for old shard groups, such as disk=hdd; can be repeated. Needs --move-after.",
     ),
 ]
+ForceName = Annotated[
+    bool,
+    typer.Option("--force", help="Do not wait until the old owners have seen a drop; can lose points."),
+]
 Default = Annotated[bool, typer.Option("--default", help="Make it the default policy of the database.")]
 
 
@@ -121,6 +125,7 @@ def create(
     move_after: MoveAfter = None,
     move_to: MoveTo = None,
     default: Default = False,
+    force: ForceName = False,
 ) -> None:
     """Create a retention policy."""
     database, name = parse_full_policy(policy)
@@ -137,6 +142,7 @@ def create(
         node_selector=parse_nodes_option(nodes),
         move_after=to_move_after(move_after),
         move_to=parse_nodes_option(move_to),
+        force=force,
     )
     execute(session, command, show=lambda snap: make_policy_listing([snap.policy(database, name)]))
 
@@ -160,6 +166,7 @@ def alter(
     move_after: MoveAfter = None,
     move_to: MoveTo = None,
     default: Default = False,
+    force: ForceName = False,
 ) -> None:
     """Change a retention policy. Existing shard groups keep their times.
 
@@ -192,6 +199,7 @@ def alter(
         node_selector=parse_nodes_option(nodes),
         move_after=to_move_after(move_after),
         move_to=parse_nodes_option(move_to),
+        force=force,
     )
     before = session.read_snapshot()[0].policy(database, name)
     of_size, deletion = _prepare_max_size(session, before, command)
@@ -249,13 +257,13 @@ def drop(session: CliSession, policy: Policy) -> None:
 
 
 @subcommand(app, "set-default", DRY_RUN)
-def set_default(session: CliSession, policy: Policy) -> None:
+def set_default(session: CliSession, policy: Policy, force: ForceName = False) -> None:
     """Make a policy the default of its database.
 
     Reads and writes that name no policy use the default. The points of the old default stay in that policy.
     """
     database, name = parse_full_policy(policy)
-    command = SetDefaultPolicy(database=database, name=name)
+    command = SetDefaultPolicy(database=database, name=name, force=force)
     execute(session, command, show=lambda snap: make_policy_listing([snap.policy(database, name)]))
 
 

@@ -287,6 +287,24 @@ class NodeStarts(_message.Message):
     count: int
     def __init__(self, count: _Optional[int] = ...) -> None: ...
 
+class Drop(_message.Message):
+    __slots__ = ("database", "policy", "was_default", "owners")
+    DATABASE_FIELD_NUMBER: _ClassVar[int]
+    POLICY_FIELD_NUMBER: _ClassVar[int]
+    WAS_DEFAULT_FIELD_NUMBER: _ClassVar[int]
+    OWNERS_FIELD_NUMBER: _ClassVar[int]
+    database: bytes
+    policy: bytes
+    was_default: bool
+    owners: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, database: _Optional[bytes] = ..., policy: _Optional[bytes] = ..., was_default: _Optional[bool] = ..., owners: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class SeenDrops(_message.Message):
+    __slots__ = ("drop_ids",)
+    DROP_IDS_FIELD_NUMBER: _ClassVar[int]
+    drop_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, drop_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+
 class Leftovers(_message.Message):
     __slots__ = ("epoch", "batches", "due", "discarded", "grace")
     EPOCH_FIELD_NUMBER: _ClassVar[int]

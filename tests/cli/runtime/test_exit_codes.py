@@ -36,6 +36,7 @@ CODES = {
     "ImportConflict": 4, "ImportNotFound": 3, "OldAgentsRunning": 4,
     "ClusterHeld": 4, "LeaseHeld": 4, "RecordNotFound": 3, "RecordChanged": 4, "TooManyRecords": 4,
     "JobNotFound": 3,
+    "DropNotSeen": 4,
     "PointsRefused": 2, "StaleRoute": 4, "GateFileLost": 4, "ShardUnavailable": 5, "NotAcknowledged": 8,
     "ShardDamaged": 5,
     "NodeBusy": 5, "QueriesUnsupported": 4, "QueryTimedOut": 124,
