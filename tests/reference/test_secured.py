@@ -243,7 +243,9 @@ def test_a_certificate_reads_only_by_a_rule_and_then_sees_no_token(install):
     site.start()
     with site.open_store() as store:
         store.create_database("weather")
+        other = store.add_node("other.invalid:8088")  # Reference nodes alone would refuse the subscription.
         store.query(f"CREATE SUBSCRIPTION alerts ON weather.autogen DESTINATIONS ALL '{destination}'")
+        store.remove_node(other.id)
     host = machine.node.host
     assert ask(machine.as_client(), host, WRITE, OLD_POINT).status == 204
 
