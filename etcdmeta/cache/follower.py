@@ -309,8 +309,9 @@ class Follower:
         costly = has_listed or not isinstance(error, Unavailable | ClusterDestroyed)
         self._disconnect()
         self._connection_problem = self._failures[self._connection.endpoint] = error
-        if type(error) is Unavailable and len(self._failures) >= self._connection.member_count:
-            self._connection_problem = combine_failures(self._failures, "endpoint")
+        is_complete = len(self._failures) >= self._connection.member_count
+        if type(error) is Unavailable and (is_complete or not error.rule):
+            self._connection_problem = combine_failures(self._failures, "endpoint", is_complete=is_complete)
         self._connection.switch_member()
         self._back_off(self._backoff.before_next_member(self._now, self._connection.member_count, costly=costly))
 

@@ -17,6 +17,10 @@ PEERS_ENDPOINT = "peers"
 """The endpoint of an agent's `FallbackStrategy` that represents all other agents. It is not an address."""
 NO_MAJORITY = "etcd has no majority"
 IF_MAJORITY_IS_LOST = "if most members are lost for good, follow `etcdmeta help recovery`"
+TRY_AGAIN = (
+    "try again, because etcd serves nothing while it elects a leader; "
+    "if this lasts, check the endpoints, and that a majority of the members runs"
+)
 RESTORED_DATA = "the data shown is from a restored etcd; see `etcdmeta health`"
 
 
@@ -72,14 +76,28 @@ def timed_out(message: str, endpoint: str) -> Unavailable:
 
 def no_leader(endpoint: str) -> Unavailable:
     """The error of a member that runs, but has no leader."""
-    remedy = f"start the other members, or check the network between them; {IF_MAJORITY_IS_LOST}"
+    remedy = (
+        "try again, because an election takes some seconds; "
+        f"if this lasts, start the other members, or check the network between them; {IF_MAJORITY_IS_LOST}"
+    )
     return Unavailable(f"{endpoint}: no leader", value=endpoint, rule=MAJORITY_RULE, remedy=remedy)
 
 
-def combine_failures(failures: Mapping[str, EtcdMetaError], server: str, remedy: str | None = None) -> EtcdMetaError:
-    """One error from the latest of each endpoint. ``remedy`` is used if they have different causes, and none a rule."""
+def combine_failures(
+    failures: Mapping[str, EtcdMetaError], server: str, remedy: str = TRY_AGAIN, *, is_complete: bool = True
+) -> EtcdMetaError:
+    """One error from the latest of each endpoint. ``remedy`` is used if they have different causes, and none a rule.
+
+    ``is_complete``: False while further endpoints may still answer. A member that is down is no cause then.
+    """
     errors = list(failures.values())
+    if not is_complete:
+        message = f"{errors[-1].message}, and no other {server} has answered yet"
+        waiting = Unavailable(message, value=errors[-1].value, remedy=remedy)
+        return next((error for error in errors if error.rule == MAJORITY_RULE), waiting)
     if len(errors) == 1:
+        if silence_of(errors[0]) is Silence.TIMED_OUT:
+            errors[0].remedy = remedy
         return errors[0]
     if refusal := next((error for error in errors if error.rule == ONE_ETCD_RULE), None):
         return refusal  # It describes all endpoints.

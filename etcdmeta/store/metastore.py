@@ -42,7 +42,7 @@ from etcdmeta.errors import (
     WaitTimedOut,
 )
 from etcdmeta.model.epochs import ID_MARGIN
-from etcdmeta.model.outages import describe_unreachable
+from etcdmeta.model.outages import TRY_AGAIN, describe_unreachable
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.seconds import check_optional_seconds
@@ -331,7 +331,7 @@ class MetaStore(CommandMethods, RecordMethods):
                 describe_unreachable(server, self._strategy.endpoints, problem),
                 value=endpoints,
                 rule=problem.rule if problem else None,
-                remedy=(problem and problem.remedy) or "check the endpoints, and that a majority of the members runs",
+                remedy=(problem and problem.remedy) or TRY_AGAIN,
             )
 
     def changes(self, since: Snapshot | None = None, *, timeout: float | None = None) -> ChangeStream:

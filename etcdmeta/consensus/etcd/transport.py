@@ -24,6 +24,7 @@ from etcdmeta.consensus.grpc_threads import starting_call
 from etcdmeta.consensus.interrupts import uninterrupted
 from etcdmeta.consensus.transport import Metadata, ServerChannel, Transport
 from etcdmeta.errors import AccessRefused, EtcdMetaError, Fenced, PermissionDenied, Unavailable
+from etcdmeta.model.outages import TRY_AGAIN
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -57,7 +58,7 @@ class EtcdTransport(Transport):
     """
 
     service, server = "etcd", "etcd member"
-    remedy = "a majority of etcd's members must be running and reachable"
+    remedy = TRY_AGAIN
 
     def __init__(self, endpoints: Sequence[Endpoint], tls: ClientTls, user: str | None, password: str | None) -> None:
         super().__init__({str(endpoint): endpoint for endpoint in endpoints}, tls)
