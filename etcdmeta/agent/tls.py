@@ -23,7 +23,16 @@ import grpc
 from etcdmeta.consensus.channels import file_stamps
 from etcdmeta.consensus.tls_files import load_authority, load_certificate
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
-from etcdmeta.model.certificates import Signing, find_ends, list_certificates, read_host_names, read_signing
+from etcdmeta.model.certificates import (
+    KEY_RULE,
+    NEW_KEY,
+    Signing,
+    describe_unusable_key,
+    find_ends,
+    list_certificates,
+    read_host_names,
+    read_signing,
+)
 from etcdmeta.quoting import quote_path
 from etcdmeta.store.file_modes import KUBERNETES_REMEDY
 
@@ -163,6 +172,7 @@ class ServerCertificates:
         of_users = _load_authority(tls.user_ca, "users' authority", (server,))
         with _naming_faults(f"the certificate {tls.cert}"):
             own, *_ = list_certificates(chain)
+        _check_key_types(tls, chain, of_cluster, of_users)
         issuers = frozenset[bytes]()
         if tls.user_ca is not None:
             issuers = frozenset(signing.subject for signing in _read_signings(tls.client_ca, of_cluster))
@@ -191,6 +201,18 @@ def _read_signings(path: Path | None, pem: bytes) -> list[Signing]:
             rule="each line BEGIN CERTIFICATE must begin a whole certificate, even in a comment",
             remedy="delete that certificate from the file",
         ) from None
+
+
+def _check_key_types(tls: ServerTls, chain: bytes, of_cluster: bytes, of_users: bytes) -> None:
+    """With such a key, gRPC would open its port, and then fail in each handshake."""
+    for path, fault in (
+        (tls.cert, describe_unusable_key(chain)),
+        (tls.client_ca, describe_unusable_key(of_cluster, is_authority=True)),
+        (tls.user_ca, describe_unusable_key(of_users, is_authority=True)),
+    ):
+        if fault:
+            message, remedy = f"the certificate {path} {fault}", f"create it again {NEW_KEY}"
+            raise ConfigurationInvalid(message, value=str(path), rule=KEY_RULE, remedy=remedy)
 
 
 def _check_separation(tls: ServerTls, cluster_issuers: frozenset[bytes], own: bytes, of_users: list[Signing]) -> None:

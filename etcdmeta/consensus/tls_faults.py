@@ -28,6 +28,8 @@ class TlsFault(Enum):
     CLOSED_AFTER_HANDSHAKE = auto()
     """With TLS 1.3, a server may refuse a client in this way. But so does a proxy whose server is down."""
     UNUSABLE_FILES = auto()
+    KEY_TYPE = auto()
+    """Only gRPC fails. The detail names the certificate and its key."""
     NO_TLS = auto()
     TLS_REQUIRED = auto()
     OTHER = auto()

@@ -19,7 +19,9 @@ from etcdmeta.consensus.channels import CHECK_CLOCK, VALIDITY_RULE, ClientTls, E
 from etcdmeta.consensus.tls_faults import TlsFault, TlsFinding, classify_tls_error, describe_tls_error
 from etcdmeta.consensus.tls_files import load_authority, load_certificate
 from etcdmeta.errors import Unavailable
+from etcdmeta.model.certificates import KEY_RULE, NEW_KEY, describe_unusable_key
 from etcdmeta.model.names import list_some
+from etcdmeta.reading import read_pem
 from etcdmeta.threads import Threads
 
 if TYPE_CHECKING:
@@ -114,6 +116,9 @@ class TlsProbes:
                 text = f"cannot connect to {who}: {detail}"
                 rule = "--cacert, --cert and --key are PEM files"
                 remedy = "correct these files, so that the key belongs to the certificate and is not encrypted"
+            case TlsFault.KEY_TYPE:
+                text = f"cannot connect to {who}: {detail}"
+                rule, remedy = KEY_RULE, f"create that certificate again {NEW_KEY}"
             case TlsFault.NO_TLS:
                 text, rule = f"{who} does not speak TLS", _SCHEME_RULE
                 remedy = f"use http:// or agent:// if the {server} listens without TLS"
@@ -162,7 +167,7 @@ def _probe(address: Endpoint, tls: ClientTls) -> TlsFinding | None:
         return TlsFinding(TlsFault.UNUSABLE_FILES, f"{what} cannot be used ({why})")
     try:
         with _shake_hands(address, context) as connection:
-            return _find_late_refusal(connection)
+            return _find_unusable_key(connection, tls) or _find_late_refusal(connection)
     except TimeoutError:
         return None
     except (OSError, ValueError) as error:  # The second one is for a name such as a..b.
@@ -197,6 +202,22 @@ def _shake_hands(address: Endpoint, context: ssl.SSLContext) -> Iterator[ssl.SSL
 
 def _connect(address: Endpoint) -> socket.socket:
     return socket.create_connection((address.host, address.port), _SOCKET_TIMEOUT_SECONDS)
+
+
+def _find_unusable_key(connection: ssl.SSLSocket, tls: ClientTls) -> TlsFinding | None:
+    """OpenSSL knows more types of keys than gRPC. Raises OSError.
+
+    The client's files are not refused at the start, because a server need not ask for its certificate.
+    """
+    of_server = ssl.DER_cert_to_PEM_cert(connection.getpeercert(binary_form=True) or b"").encode()
+    for name, fault in (
+        ("the certificate of the server", describe_unusable_key(of_server)),
+        (f"the CA certificate {tls.ca}", tls.ca and describe_unusable_key(read_pem(tls.ca), is_authority=True)),
+        (f"the client certificate {tls.cert}", tls.cert and describe_unusable_key(read_pem(tls.cert))),
+    ):
+        if fault:
+            return TlsFinding(TlsFault.KEY_TYPE, f"{name} {fault}")
+    return None
 
 
 def _find_late_refusal(connection: ssl.SSLSocket) -> TlsFinding | None:

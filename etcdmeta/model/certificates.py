@@ -1,4 +1,4 @@
-"""Reads the validity, hosts and issuer of X.509 certificates. `ssl` tells these only of peers and authorities."""
+"""Reads the validity, hosts, issuer and key type of X.509 certificates, which `ssl` does not tell of a file."""
 
 from __future__ import annotations
 
@@ -13,9 +13,24 @@ from etcdmeta.model.durations import DAY, SECOND
 from etcdmeta.model.times import MAX_TIME
 
 _EXPIRY_NOTICE = 21 * DAY
-_SEQUENCE, _UTC_TIME, _DNS_NAME, _EXTENSIONS = 0x30, 0x17, 0x82, 0xA3
+_SEQUENCE, _OBJECT_ID, _UTC_TIME, _DNS_NAME, _EXTENSIONS = 0x30, 0x06, 0x17, 0x82, 0xA3
 _ALTERNATIVE_NAMES = bytes.fromhex("551d11")  # the id 2.5.29.17
 _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----([^-]+)-")
+_KEY_TYPES = {  # by the id of the curve, or else of the algorithm
+    "2a864886f70d010101": "RSA",
+    "2a864886f70d01010a": "RSA-PSS",
+    "2a8648ce3d030107": "P-256",
+    "2b81040021": "P-224",
+    "2b81040022": "P-384",
+    "2b81040023": "P-521",
+    "2b8104000a": "secp256k1",
+    "2b6570": "Ed25519",
+    "2b6571": "Ed448",
+}
+_USABLE_KEYS = frozenset({"RSA", "P-256", "P-384"})
+_USABLE_KEYS_OF_AUTHORITIES = _USABLE_KEYS | {"P-224", "P-521", "Ed25519"}
+KEY_RULE = "gRPC works only with keys of the types RSA, P-256 and P-384; a CA may also have P-521 or Ed25519"
+NEW_KEY = "with a new key, such as that of `openssl req -newkey rsa:3072`"
 
 
 class Validity(NamedTuple):
@@ -95,6 +110,25 @@ def read_host_names(pem: bytes) -> frozenset[str]:
                 names = _split_der(dict(_split_der(value))[_SEQUENCE])
                 return frozenset(name.decode().lower() for found, name in names if found == _DNS_NAME)
     return frozenset()
+
+
+def describe_unusable_key(pem: bytes, *, is_authority: bool = False) -> str:
+    """``has a key of type P-521`` if the first certificate breaks `KEY_RULE`, or each of a file of authorities.
+
+    Otherwise empty, also for a damaged file.
+    """
+    with suppress(ValueError, IndexError):
+        types = [_read_key_type(der) for der in list_certificates(pem)[: None if is_authority else 1]]
+        if (_USABLE_KEYS_OF_AUTHORITIES if is_authority else _USABLE_KEYS).isdisjoint(types):
+            return f"has a key of type {types[0]}" if types[0] else "has a key of an unusual type"
+    return ""
+
+
+def _read_key_type(der: bytes) -> str:
+    _algorithm, _issuer, _validity, _subject, key, *_ = _list_signed_parts(der)
+    (_, algorithm), *_ = _split_der(key)
+    ids = [value for tag, value in _split_der(algorithm) if tag == _OBJECT_ID]
+    return _KEY_TYPES.get(ids[-1].hex(), "")
 
 
 def _list_signed_parts(der: bytes) -> list[bytes]:

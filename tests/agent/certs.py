@@ -9,11 +9,23 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 
 from etcdmeta.agent.tls import ServerTls
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+KEY_TYPES = {
+    "RSA": lambda: rsa.generate_private_key(65537, 2048),
+    "P-384": lambda: ec.generate_private_key(ec.SECP384R1()),
+    "P-521": lambda: ec.generate_private_key(ec.SECP521R1()),
+    "secp256k1": lambda: ec.generate_private_key(ec.SECP256K1()),
+    "Ed25519": ed25519.Ed25519PrivateKey.generate,
+    "Ed448": ed448.Ed448PrivateKey.generate,
+}
 
 
 @dataclass(frozen=True)
@@ -46,6 +58,20 @@ class Authority:
 
     def server(self, *, expired: bool = False, days: int = 90) -> Certificate:
         return self.client("127.0.0.1", "localhost", expired=expired, days=days)
+
+    def with_key(self, key_type: str) -> Certificate:
+        """Issues a certificate for 127.0.0.1 with one of `KEY_TYPES`, of which trustme has few."""
+        model, key = x509.load_pem_x509_certificate(self.client("127.0.0.1").cert), KEY_TYPES[key_type]()
+        period = model.not_valid_before_utc, model.not_valid_after_utc
+        builder = x509.CertificateBuilder(model.issuer, model.subject, key.public_key(), model.serial_number, *period)
+        for extension in model.extensions:
+            builder = builder.add_extension(extension.value, extension.critical)
+        signer = serialization.load_pem_private_key(self._ca.private_key_pem.bytes(), None)
+        pem = serialization.Encoding.PEM
+        return Certificate(
+            builder.sign(signer, hashes.SHA256()).public_bytes(pem),
+            key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
+        )
 
     def intermediate(self) -> Authority:
         """Creates an intermediate authority that this one has signed."""

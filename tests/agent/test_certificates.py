@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import serialization
 from etcdmeta.agent.tls import ServerCertificates, ServerTls
 from etcdmeta.consensus.channels import ClientTls
 from etcdmeta.errors import ConfigurationInvalid
-from tests.agent.certs import Authority, replace, write
+from tests.agent.certs import KEY_TYPES, Authority, replace, write
 from tests.sizes import soak
 
 
@@ -85,6 +85,21 @@ def test_a_key_that_all_users_can_access_is_refused(tls: ServerTls, mode: int, i
         ServerCertificates(tls)
         return
     with pytest.raises(ConfigurationInvalid, match="chmod 600"):
+        ServerCertificates(tls)
+
+
+@pytest.mark.parametrize("key_type", KEY_TYPES)
+@pytest.mark.parametrize(
+    ("attribute", "usable"),
+    [("cert", "RSA P-384"), ("client_ca", "RSA P-384 P-521 Ed25519"), ("user_ca", "RSA P-384 P-521 Ed25519")],
+)
+def test_a_key_that_grpc_cannot_use_is_refused(tls, authority, tmp_path, key_type, attribute, usable):
+    other = write(tmp_path / "other", (authority if attribute == "cert" else Authority()).with_key(key_type), None)
+    tls = other if attribute == "cert" else replace_field(tls, **{attribute: other.cert})
+    if key_type in usable.split():
+        ServerCertificates(tls)
+        return
+    with pytest.raises(ConfigurationInvalid, match=f"other/cert.pem has a key of type {key_type}; .*P-256.*new key"):
         ServerCertificates(tls)
 
 

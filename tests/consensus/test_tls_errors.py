@@ -2,7 +2,7 @@
 
 import io
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from typing import NamedTuple
 
 import pytest
@@ -14,7 +14,7 @@ from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.embedded import Cluster, TlsFiles
 from etcdmeta.records.transaction import Transaction
 from etcdmeta.store.metastore import open_strategy
-from tests.agent.certs import Authority, replace, write
+from tests.agent.certs import KEY_TYPES, Authority, replace, write
 from tests.consensus.conftest import TIMEOUT
 from tests.sizes import soak
 
@@ -44,9 +44,16 @@ CASES = {
     "foreign client": Case(("refuses the client certificate", "foreign/cert.pem"), cert="foreign"),
     "expired client": Case(("expired/cert.pem expired at 20",), cert="expired"),
     "another key": Case(("foreign/key.pem cannot be used", "belongs to the certificate"), key="foreign"),
+    "P-521 client": Case(("P-521/cert.pem has a key of type P-521", "P-256", "new key"), cert="P-521"),
+    "Ed25519 client": Case(("Ed25519/cert.pem has a key of type Ed25519", "P-256", "new key"), cert="Ed25519"),
+    "Ed448 client": Case(("Ed448/cert.pem has a key of type Ed448", "P-256", "new key"), cert="Ed448"),
+    "P-521 server": Case(("certificate of the", "has a key of type P-521", "P-256", "new key"), server="P-521"),
+    "Ed25519 server": Case(("certificate of the", "has a key of type Ed25519", "new key"), server="Ed25519"),
     "TLS to a plain port": Case(("does not speak TLS", "http://", "agent://"), server="plain"),
     "plain to a TLS port": Case(("requires TLS", "https://", "agents://"), uses_tls=False, ca=None, cert=None),
 }
+# An agent does not start with a key that gRPC cannot use.
+PAIRS = [(kind, name) for kind in SCHEMES for name in CASES if kind == "etcd" or CASES[name].server not in KEY_TYPES]
 
 
 @pytest.fixture(scope="module")
@@ -56,6 +63,7 @@ def files(tmp_path_factory):
         "good": write(folder / "good", authority.client("127.0.0.1"), authority.pem),
         "expired": write(folder / "expired", authority.client("127.0.0.1", expired=True), authority.pem),
         "foreign": write(folder / "foreign", foreign.client("127.0.0.1"), foreign.pem),
+        **{name: write(folder / name, authority.with_key(name), authority.pem) for name in KEY_TYPES},
     }
 
 
@@ -70,7 +78,7 @@ def addresses(files, etcd_binaries, etcd_cluster, tmp_path_factory):
     """By the kind of the server, and by its certificate."""
     found = {("etcd", "plain"): etcd_cluster.endpoints[0]}
     with ExitStack() as stack:
-        for name in ("good", "expired"):
+        for name in ("good", "expired", "P-521", "Ed25519"):
             # etcd reads its files at each handshake, and the cluster only starts with valid ones.
             own = tmp_path_factory.mktemp("etcd")
             tls = TlsFiles(files["good"].client_ca, own / "cert.pem", own / "key.pem")
@@ -108,8 +116,7 @@ def require_words(case, fail):
     assert not [word for word in ("running there", "TSI_", "ipv4:", "majority") if word in text], text
 
 
-@pytest.mark.parametrize("kind", SCHEMES)
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize(("kind", "name"), PAIRS)
 def test_the_library_names_the_fault(kind, name, addresses, files):
     endpoint, paths = describe_connection(kind, CASES[name], addresses, files)
 
@@ -119,6 +126,14 @@ def test_the_library_names_the_fault(kind, name, addresses, files):
         return str(raised.value)
 
     require_words(CASES[name], open_store)
+
+
+@pytest.mark.parametrize("kind", SCHEMES)
+@pytest.mark.parametrize("key_type", ["RSA", "P-384"])
+def test_the_other_types_of_keys_work(kind, key_type, addresses, files):
+    endpoint, paths = describe_connection(kind, Case((), cert=key_type), addresses, files)
+    with closing(open_strategy(endpoint, **paths)) as strategy, suppress(errors.AccessRefused):  # It has no rule.
+        strategy.status(strategy.endpoints[0], deadline=time.monotonic() + TIMEOUT)
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -135,8 +150,9 @@ def test_a_single_transaction_names_the_fault_and_is_not_ambiguous(name, address
 
 
 @pytest.mark.parametrize("command", ["db list", soak("health"), soak("cluster init")])
-@pytest.mark.parametrize("kind", SCHEMES)
-@pytest.mark.parametrize("name", [name if name in ("wrong name", "foreign client") else soak(name) for name in CASES])
+@pytest.mark.parametrize(
+    ("kind", "name"), [pair if pair[1] in ("wrong name", "foreign client") else soak(*pair) for pair in PAIRS]
+)
 def test_the_command_line_names_the_fault(kind, name, command, addresses, files, tmp_path):
     endpoint, paths = describe_connection(kind, CASES[name], addresses, files)
     options = [f"--{option}={path}" for option, path in paths.items()]
