@@ -89,6 +89,8 @@ class AgentConfig:
     """Name of the etcd user."""
     password: str | None = field(default=None, repr=False)
     """Password of that etcd user."""
+    password_file: Path | None = field(default=None, kw_only=True)
+    """In place of ``password``: a private file that has it. It is read again when etcd refuses the password."""
     cacert: str | None = None
     """PEM files for connections to etcd and to other agents: ``cacert``, ``cert`` and ``key``. See
     `etcdmeta.agent.sources.connect_agents`."""

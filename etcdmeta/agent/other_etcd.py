@@ -87,7 +87,7 @@ class OtherEtcdCheck:
         if self._seen is None:
             self._read_cache()
         # The password may be meant only for the new etcd. If the old one demands a user, its agents still answer.
-        anonymous = replace(self._config, user=None, password=None)
+        anonymous = replace(self._config, user=None, password=None, password_file=None)
         old_members = (endpoint for endpoint in self._before.etcd if endpoint not in self._sources.etcd)
         connect: dict[str, Callable[[], Strategy]] = {
             endpoint: partial(connect_etcd, anonymous, [endpoint]) for endpoint in old_members

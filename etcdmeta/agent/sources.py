@@ -32,6 +32,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.records.transaction import RawWatchResponse, ReadResult, Transaction, TxnResult
 from etcdmeta.rpc.pb import agent_pb2 as pb
+from etcdmeta.store.password_file import find_password
 from etcdmeta.store.token_file import read_token
 from etcdmeta.supervision import find_supervisor
 
@@ -118,10 +119,12 @@ def connect_etcd(config: AgentConfig, endpoints: Sequence[str], cluster_id: int 
     """Creates a connection to etcd. ``cluster_id``: the node's. Raises `InvalidAddress`, `ConfigurationInvalid`."""
     from etcdmeta.consensus.etcd import EtcdStrategy  # noqa: PLC0415 - as above
 
+    password, password_file = find_password(config.password, config.password_file)
     etcd = EtcdStrategy(
         ",".join(endpoints),
         user=config.user,
-        password=config.password,
+        password=password,
+        password_file=password_file,
         ca=config.cacert,
         cert=config.cert,
         key=config.key,

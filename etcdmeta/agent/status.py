@@ -17,7 +17,7 @@ from etcdmeta.agent.sources import PEERS_ENDPOINT, FallbackStrategy
 from etcdmeta.agent.storage_problems import StorageProblems
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.consensus.base import DelegatingStrategy
-from etcdmeta.errors import EtcdMetaError, StoreClosed
+from etcdmeta.errors import AccessRefused, EtcdMetaError, StoreClosed, Unavailable
 from etcdmeta.model.entities import DiskUsage, OtherEtcdReport, StorageProblemKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.rpc.pb import agent_pb2 as pb
@@ -137,6 +137,9 @@ class AgentInfo:
         status.revision, status.generation = data.revision, data.generation
         status.state = str(data.state)
         status.problem = self.other_etcd if data.problem is None else data.problem.message
+        refusal = self.liveness_problem()  # The data may still come from an open watch, or from another agent.
+        if isinstance(refusal, AccessRefused) and isinstance(data.problem, Unavailable | None):
+            status.problem = refusal.message
         status.participates = not isinstance(store.strategy, DelegatingStrategy)
         if status.participates:
             status.etcd_endpoints.extend(name for name in store.strategy.endpoints if name != PEERS_ENDPOINT)

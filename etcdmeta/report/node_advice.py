@@ -50,9 +50,12 @@ def advise_on_down_nodes(snapshot: Snapshot, node_ids: Sequence[int], now: int, 
     """
     advice = [_start_node(snapshot, snapshot.node(node_id), now) for node_id in node_ids[:max_nodes]]
     if not _find_nodes_elsewhere(snapshot).issuperset(node_ids):
+        if len(node_ids) > 1 and not any(snapshot.liveness(node.id) for node in snapshot.nodes()):
+            remark = "No agent reports to etcd. If they run, etcd may refuse them, as after a change of their password."
+            advice.insert(0, Advice(remark=remark))
         shows_several = 1 < len(node_ids) <= MAX_NODES_IN_COMMAND
         remark = f"if {'one' if shows_several else 'it'} was rebuilt, or is gone for good"
-        if shows_several and (more := len(node_ids) - len(advice)):
+        if shows_several and (more := len(node_ids[max_nodes:])):
             remark = f"{more} more down; or {remark}"
         advice += show_nodes(node_ids, remark)
     return advice
@@ -180,7 +183,7 @@ def _start_node(snapshot: Snapshot, node: Node, now: int) -> Advice:
         text = f"The database of n{node.id} ({node.host}) {state}: {quote_text(problem)}. "
         text += "Its agent runs; start the database there."
     else:
-        text = f"n{node.id} ({node.host}) {state}: start its agent there."
+        text = f"n{node.id} ({node.host}) {state}: start its agent there, or read its log if it runs."
     if shards := evaluate_node_shards(snapshot, node.id, now).of_kind(
         lambda status: _serves_on_return(status, node.id)
     ):

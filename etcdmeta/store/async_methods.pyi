@@ -44,6 +44,7 @@ class AsyncMethods:
         timeout: float = 5.0,
         user: str | None = None,
         password: str | None = None,
+        password_file: str | Path | None = None,
         cacert: str | None = None,
         cert: str | None = None,
         key: str | None = None,
@@ -64,7 +65,8 @@ class AsyncMethods:
         - ``local://``: a new cluster in this process, without etcd.
 
         ``cluster``: name of the cluster; one etcd can hold several. ``timeout``: default for all calls, in seconds.
-        ``user``, ``password``: of etcd. ``cacert``, ``cert``, ``key``: PEM files. ``token_file``: a node's token, for
+        ``user``, ``password``: of etcd. ``password_file``: in place of ``password``; it is read again when etcd
+        refuses the password. ``cacert``, ``cert``, ``key``: PEM files. ``token_file``: a node's token, for
         agents on loopback that ask for one. ``actor``: the author that the history names. ``max_age``: `snapshot`
         raises `TooStale` if the local copy is older, in seconds. ``cache_file``: keeps the metadata on disk, so that
         the store can open while etcd is unreachable. ``wait`` False: return at once; `freshness` shows the state, and

@@ -75,6 +75,7 @@ from etcdmeta.store.operations import (
     operation_time,
 )
 from etcdmeta.store.ownership_stream import OwnershipStream
+from etcdmeta.store.password_file import find_password
 from etcdmeta.store.passwords import is_valid_text
 from etcdmeta.store.preparation import before_commit
 from etcdmeta.store.record_methods import RecordMethods
@@ -135,6 +136,7 @@ class MetaStore(CommandMethods, RecordMethods):
         timeout: float = 5.0,
         user: str | None = None,
         password: str | None = None,
+        password_file: str | Path | None = None,
         cacert: str | None = None,
         cert: str | None = None,
         key: str | None = None,
@@ -155,7 +157,8 @@ class MetaStore(CommandMethods, RecordMethods):
         - ``local://``: a new cluster in this process, without etcd.
 
         ``cluster``: name of the cluster; one etcd can hold several. ``timeout``: default for all calls, in seconds.
-        ``user``, ``password``: of etcd. ``cacert``, ``cert``, ``key``: PEM files. ``token_file``: a node's token, for
+        ``user``, ``password``: of etcd. ``password_file``: in place of ``password``; it is read again when etcd
+        refuses the password. ``cacert``, ``cert``, ``key``: PEM files. ``token_file``: a node's token, for
         agents on loopback that ask for one. ``actor``: the author that the history names. ``max_age``: `snapshot`
         raises `TooStale` if the local copy is older, in seconds. ``cache_file``: keeps the metadata on disk, so that
         the store can open while etcd is unreachable. ``wait`` False: return at once; `freshness` shows the state, and
@@ -169,7 +172,14 @@ class MetaStore(CommandMethods, RecordMethods):
         follower = FollowerConfig(reconnect_delay=reconnect_delay)
         tokens = () if token_file is None else (read_token(token_file),)
         strategy = open_strategy(
-            endpoints, user=user, password=password, cacert=cacert, cert=cert, key=key, tokens=tokens
+            endpoints,
+            user=user,
+            password=password,
+            password_file=password_file,
+            cacert=cacert,
+            cert=cert,
+            key=key,
+            tokens=tokens,
         )
         try:
             store = cls(
@@ -680,6 +690,7 @@ def open_strategy(
     *,
     user: str | None = None,
     password: str | None = None,
+    password_file: str | Path | None = None,
     cacert: str | None = None,
     cert: str | None = None,
     key: str | None = None,
@@ -707,7 +718,8 @@ def open_strategy(
         return AgentStrategy(text, ca=cacert, cert=cert, key=key, tokens=tokens)
     from etcdmeta.consensus.etcd import EtcdStrategy  # noqa: PLC0415 - as above
 
-    return EtcdStrategy(text, user=user, password=password, ca=cacert, cert=cert, key=key)
+    password, file = find_password(password, password_file)
+    return EtcdStrategy(text, user=user, password=password, password_file=file, ca=cacert, cert=cert, key=key)
 
 
 def open_committer(strategy: Strategy, keyspace: Keyspace, cache: LocalCache, clock: Clock) -> Committer:

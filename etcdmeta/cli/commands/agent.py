@@ -235,7 +235,7 @@ def configure_agent(session: CliSession, options: AgentOptions) -> AgentConfig:
             rule="an agent connects to other agents with TLS only if it has certificates for them",
             remedy="add --cacert, or --tls-client-ca",
         )
-    password = None if options.delegate else session.read_etcd_password()
+    password, password_file = (None, None) if options.delegate else session.choose_etcd_password()
     metrics_host, _, metrics_port = (options.metrics or "").rpartition(":")
     services = parse_services(options.services or "all")
     return AgentConfig(
@@ -261,7 +261,8 @@ def configure_agent(session: CliSession, options: AgentOptions) -> AgentConfig:
             read=options.allow_read or (), execute=options.allow_execute or (), join=options.allow_join or ()
         ),
         user=None if options.delegate else settings.user,
-        password=password[1] if password else None,
+        password=password,
+        password_file=password_file,
         cacert=settings.get("cacert"),
         cert=settings.get("cert"),
         key=settings.get("key"),

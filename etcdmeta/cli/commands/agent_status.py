@@ -157,7 +157,9 @@ def print_shortened_agent_table(output: Output, listing: Listing[AgentItem]) -> 
     hidden = [format_agent_state(item) for items in by_state.values() for item in items[_ROWS_PER_STATE:]]
     lines = [count_states(map(format_agent_state, listing.items), "agent")]
     if down:
-        remedy = "start its agent" if len(down) == 1 else "start their agents; `etcdmeta node list` shows them all"
+        remedy = "start its agent, or read its log"
+        if len(down) > 1:
+            remedy = "start their agents, or read their logs; `etcdmeta node list` shows them all"
         lines.append(f"down: {name_nodes(down)}: {output.complete(remedy)}")
     if unreachable := [item.node_id for item in by_state.get("unreachable", ()) if item.node_id]:
         lines.append(f"unreachable: {name_nodes(unreachable)}")

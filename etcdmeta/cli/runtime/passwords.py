@@ -6,15 +6,14 @@ Passwords are never taken from the value of a flag, because other users can see 
 from __future__ import annotations
 
 import os
-import stat
 from collections.abc import Callable, Mapping
 from functools import partial
 from getpass import getpass
+from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
 from etcdmeta.errors import ConfigurationInvalid
-from etcdmeta.quoting import quote_path
-from etcdmeta.reading import as_binary, expand_home, read_password
+from etcdmeta.reading import as_binary, expand_home
 
 if TYPE_CHECKING:
     from etcdmeta.cli.runtime.settings import CliSettings
@@ -67,35 +66,20 @@ def read_user_password(
     return password
 
 
+def find_etcd_password_file(settings: CliSettings, environ: Mapping[str, str]) -> Path | None:
+    """Return the file that `find_etcd_password` reads, unless it answers only once, like a pipe."""
+    name = settings.get("password-file")
+    if settings.user is None or environ.get("ETCDMETA_PASSWORD") or name is None or name == "-":
+        return None
+    path = expand_home(name)
+    return path if os.path.isfile(path) else None
+
+
 def read_password_file(name: str, stdin: TextIO) -> str:
     """Return the first line of a file; "-" is standard input. Refuses files that strangers can read."""
-    from etcdmeta.store.file_modes import KUBERNETES_REMEDY, access_of_strangers
+    from etcdmeta.store.password_file import PasswordFile, read_password_line
 
-    path = expand_home(name)
-    try:
-        if name == "-":
-            return _require_password(read_password(as_binary(stdin)), "standard input")
-        with path.open("rb") as stream:
-            status = os.fstat(stream.fileno())
-            mode = status.st_mode
-            if stat.S_ISREG(mode) and access_of_strangers(status) & stat.S_IROTH:
-                raise ConfigurationInvalid(
-                    f"password file {path} can be read by other users (mode {stat.S_IMODE(mode):04o})",
-                    value=str(path),
-                    rule="only its owner and a group of this process may read it",
-                    remedy=f"chmod 600 {quote_path(path)}; {KUBERNETES_REMEDY}",
-                )
-            return _require_password(read_password(stream), str(path))
-    except OSError as error:
-        raise ConfigurationInvalid(f"cannot read password file {path}: {error.strerror}", value=str(path)) from error
-    except UnicodeDecodeError as error:
-        raise ConfigurationInvalid(f"password file {path} is not UTF-8", value=str(path)) from error
-
-
-def _require_password(password: str, source: str) -> str:
-    if not password:
-        raise ConfigurationInvalid(f"the first line of {source} is empty: no password", value=source)
-    return password
+    return read_password_line(as_binary(stdin), "standard input") if name == "-" else PasswordFile(name).read()
 
 
 def _prompt_password(prompt: str) -> str:

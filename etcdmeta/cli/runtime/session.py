@@ -18,13 +18,15 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, TextIO, overload
 
 from etcdmeta.cli.display.pipes import has_reader
-from etcdmeta.cli.runtime.passwords import find_etcd_password
+from etcdmeta.cli.runtime.passwords import find_etcd_password, find_etcd_password_file
 from etcdmeta.cli.runtime.source_warning import SourceWarning
 from etcdmeta.errors import ConfigurationInvalid, InvalidInput, Unavailable, WaitTimedOut
 from etcdmeta.quoting import escape_controls
 from etcdmeta.report.printed_commands import add_connection_flags
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from etcdmeta.cache.changes import Change, Lagged
     from etcdmeta.cli.display.output import Output
     from etcdmeta.cli.display.progress import ProgressMeter, StatusLine
@@ -206,6 +208,12 @@ class CliSession:
             self._passwords[source] = read()
         return source, self._passwords[source]
 
+    def choose_etcd_password(self) -> tuple[str | None, Path | None]:
+        """Return ``password`` and ``password_file`` for the library. Raises what `read_etcd_password` raises."""
+        found = self.read_etcd_password()
+        file = find_etcd_password_file(self.settings, self.environ)
+        return found[1] if found and file is None else None, file
+
     def store(self, *, wait: bool = True, or_agents: bool = False, sync: bool = True) -> MetaStore:
         """Return the store that the settings describe. The first call opens it, and `close` closes it.
 
@@ -228,10 +236,10 @@ class CliSession:
         settings = self.settings
         # A user from the file or the environment is meant for etcd, and must not stand in the way of asking an agent.
         user = None if settings.uses_agents and not self.flags.get("user") else settings.user
-        password = None if user is None else self.read_etcd_password()
+        password, password_file = (None, None) if user is None else self.choose_etcd_password()
         self.trace(f"trying {settings.describe('endpoints', 'cluster', 'user', 'cacert', 'cert', 'key', 'token-file')}")
-        if password is not None:
-            self.trace(f"password from {password[0]}")
+        if user is not None and (found := self.read_etcd_password()):
+            self.trace(f"password from {found[0]}")
         self._show_log()
         with self.show_progress(f"connecting to {settings.endpoints}"):
             from etcdmeta.cli.runtime.known_agents import KnownAgents, wait_for_agent_data
@@ -248,7 +256,8 @@ class CliSession:
                     cluster=settings.cluster,
                     timeout=timeout,
                     user=user,
-                    password=password[1] if password else None,
+                    password=password,
+                    password_file=password_file,
                     cacert=settings.get("cacert"),
                     cert=settings.get("cert"),
                     key=settings.get("key"),

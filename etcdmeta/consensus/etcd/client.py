@@ -14,6 +14,7 @@ from etcdmeta.consensus.base import MemberStatus, Strategy, check_request_size
 from etcdmeta.consensus.channels import ClientTls, parse_endpoints
 from etcdmeta.consensus.etcd.members import MemberSync, MemberTracker, decode_member_list
 from etcdmeta.consensus.etcd.messages import rpc
+from etcdmeta.consensus.etcd.password import Password, PasswordSource
 from etcdmeta.consensus.etcd.transport import EtcdTransport
 from etcdmeta.consensus.etcd.watch import EtcdWatchStream
 from etcdmeta.errors import ConfigurationInvalid, Fenced, PermissionDenied, Unavailable
@@ -127,6 +128,7 @@ class EtcdStrategy(Strategy):
 
     ``endpoints``: see `parse_endpoints`. ``ca``, ``cert``, ``key``: PEM files for TLS. They are read again when they
     change. If one is given, endpoints without a scheme use TLS, as in etcdctl. ``user``, ``password``: an etcd user.
+    ``password_file``: has the next password, when etcd refuses this one.
 
     Connects at the first call, and only to these endpoints unless `follow_members` is called.
     Raises `InvalidAddress`, `ConfigurationInvalid`.
@@ -138,6 +140,7 @@ class EtcdStrategy(Strategy):
         *,
         user: str | None = None,
         password: str | None = None,
+        password_file: PasswordSource | None = None,
         ca: str | None = None,
         cert: str | None = None,
         key: str | None = None,
@@ -151,7 +154,7 @@ class EtcdStrategy(Strategy):
             )
         self._given = parse_endpoints(endpoints, secure=any((ca, cert, key)))
         self.tls = ClientTls(ca, cert, key)
-        self._transport = EtcdTransport(self._given, self.tls, user, password)
+        self._transport = EtcdTransport(self._given, self.tls, user, Password(user, password, password_file))
         self._sync: MemberSync | None = None
         self.supervisor = self._transport.supervisor
 

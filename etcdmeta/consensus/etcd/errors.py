@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
 
 Code = grpc.StatusCode
+WRONG_PASSWORD = "authentication failed, invalid user ID or password"
 
 _DEFINITE_MESSAGES: tuple[tuple[str, type[EtcdMetaError], str | None, str | None], ...] = (
     (
@@ -56,12 +57,7 @@ _DEFINITE_MESSAGES: tuple[tuple[str, type[EtcdMetaError], str | None, str | None
         "etcd's database has reached its quota (--quota-backend-bytes) and accepts no writes",
         "compact and defragment etcd, then run `etcdctl alarm disarm`",
     ),
-    (
-        "authentication failed, invalid user ID or password",
-        Unauthenticated,
-        "etcd did not accept this user with this password",
-        "check --user and the password",
-    ),
+    (WRONG_PASSWORD, Unauthenticated, "etcd did not accept this user with this password", None),
     ("invalid auth token", Unauthenticated, "etcd did not accept the token", "sign in again"),
     (
         "revision of auth store is old",

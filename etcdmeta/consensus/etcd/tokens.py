@@ -40,6 +40,7 @@ from etcdmeta.model.outages import timed_out
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from etcdmeta.consensus.etcd.password import Password
     from etcdmeta.consensus.transport import Transport
 
 HAS_LEADER = ("hasleader", "true")
@@ -76,7 +77,7 @@ class _Renewal:
 class TokenKeeper:
     """Thread-safe."""
 
-    def __init__(self, transport: Transport, watchdog: MemberWatchdog, user: str | None, password: str | None) -> None:
+    def __init__(self, transport: Transport, watchdog: MemberWatchdog, user: str | None, password: Password) -> None:
         self.token: str | None = None if user else ""
         """None before the sign-in; empty if none is needed."""
         self.competitor_counter: Callable[[], int] | None = None
@@ -187,9 +188,25 @@ class TokenKeeper:
             with_token.cancel()
 
     def _sign_in(self, endpoint: str) -> str:
+        while True:
+            password = self._password.choose(endpoint)
+            try:
+                token = self._authenticate(endpoint, password)
+            except grpc.RpcError as error:
+                if errors.WRONG_PASSWORD not in code_and_message(error)[1]:
+                    raise
+                drop_traceback(error)
+                self._password.note_refusal(
+                    endpoint, password, self._count_competitors() * _MOST_SECONDS_PER_COMPETITOR
+                )
+            else:
+                self._password.note_success(password)
+                return token
+
+    def _authenticate(self, endpoint: str, password: str) -> str:
         self._wait_while_busy(endpoint)
         sent_at = time.monotonic()
-        call = self._send(endpoint, "authenticate", rpc.AuthenticateRequest(name=self._user, password=self._password))
+        call = self._send(endpoint, "authenticate", rpc.AuthenticateRequest(name=self._user, password=password))
         error = call.exception()
         seconds = time.monotonic() - sent_at
         # Like etcd's own clients, accept a user although this etcd does not require one.

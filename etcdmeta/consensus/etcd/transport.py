@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from etcdmeta.consensus.base import MemberStatus
+    from etcdmeta.consensus.etcd.password import Password
 
 log = logging.getLogger("etcdmeta.follower")
 
@@ -60,7 +61,7 @@ class EtcdTransport(Transport):
     service, server = "etcd", "etcd member"
     remedy = TRY_AGAIN
 
-    def __init__(self, endpoints: Sequence[Endpoint], tls: ClientTls, user: str | None, password: str | None) -> None:
+    def __init__(self, endpoints: Sequence[Endpoint], tls: ClientTls, user: str | None, password: Password) -> None:
         super().__init__({str(endpoint): endpoint for endpoint in endpoints}, tls)
         self._user = user
         self.guard = EtcdGuard(self)
