@@ -6,6 +6,8 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from etcdmeta.errors import AccessRefused
+
 if TYPE_CHECKING:
     from etcdmeta.store.local_cache import Freshness
 
@@ -22,7 +24,7 @@ class SourceWarning:
     def __init__(self, note: Callable[[str, str], None]) -> None:
         self._note = note
         self._held = ""
-        self._is_cut_off = False
+        self._is_cut_off = self._has_named_refusal = False
         self._interrupted_at: float | None = None
 
     def begin(self, text: str, *, is_cut_off: bool, hold: bool) -> None:
@@ -48,7 +50,10 @@ class SourceWarning:
         if freshness.state == "live":
             if self._is_cut_off:
                 self._note(f"the data is current again, at generation {freshness.generation}", "info")
-            self._is_cut_off, self._interrupted_at = False, None
+            self._is_cut_off, self._interrupted_at, self._has_named_refusal = False, None, False
+        elif isinstance(freshness.problem, AccessRefused) and not self._has_named_refusal:
+            self._is_cut_off = self._has_named_refusal = True  # Unlike an outage, this does not end by itself.
+            self._note(f"cut off from etcd after generation {freshness.generation}: {freshness.problem}", "warning")
         elif self._interrupted_at is None:
             self._interrupted_at = time.monotonic()
         elif not self._is_cut_off and time.monotonic() - self._interrupted_at >= _GRACE_SECONDS:
