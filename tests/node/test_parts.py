@@ -111,21 +111,21 @@ def not_acknowledged(*causes):
 
 
 @pytest.mark.parametrize(
-    ("error", "status"),
+    ("error", "status", "words"),
     [
-        (errors.PointsRefused("why"), 400),
-        (errors.MessageTooLarge("why"), 413),
-        (errors.DatabaseNotFound("why"), 404),
-        (errors.StaleRoute("why"), 503),
-        (errors.StoreClosed("why"), 503),
-        (not_acknowledged(errors.PointsRefused), 400),
-        (not_acknowledged(errors.PointsRefused, errors.ShardUnavailable), 503),
+        (errors.PointsRefused("why"), 400, ""),
+        (errors.MessageTooLarge("why"), 413, ""),
+        (errors.DatabaseNotFound("why"), 404, "database not found: "),
+        (errors.StaleRoute("why"), 503, ""),
+        (errors.StoreClosed("why"), 503, ""),
+        (not_acknowledged(errors.PointsRefused), 400, "partial write: "),
+        (not_acknowledged(errors.PointsRefused, errors.ShardUnavailable), 503, ""),
     ],
 )
-def test_status_says_whether_to_repeat(error, status):
+def test_status_says_whether_to_repeat(error, status, words):
     response = encoding.encode_error(error)
     assert (response.status, response.headers["X-Reason"]) == (status, error.reason)
-    assert encoding.decode_error_text(response.body) == str(error)
+    assert encoding.decode_error_text(response.body) == words + str(error)
 
 
 @pytest.mark.parametrize(
