@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
+import subprocess
 from contextlib import closing, suppress
 
 import pytest
@@ -14,9 +16,10 @@ from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.demo.writer import Writer
 from etcdmeta.embedded.member import EtcdctlFailed, MemberProcess
 from etcdmeta.embedded.reaper import Reaper
-from tests.backup.disaster import Disaster, wait_until
+from tests.backup.disaster import TIMEOUT, Disaster, wait_until
 from tests.backup.sample_cluster import DAY
 from tests.backup.test_runbook import NEW, OLD, follow, read_points, write
+from tests.docs.pages import ROOT
 
 LATER, EARLIER = 10 * DAY, 50 * DAY
 """The ages of points whose groups are created after the recovery."""
@@ -52,6 +55,27 @@ class Site(Disaster):
         self.callback(member.kill)
         member.start()
         return member
+
+    def run_on_survivor(self, heading):
+        """Runs the commands below a heading of the manual, with the survivor's directory and address."""
+        page, survivor = (ROOT / "etcdmeta/docs/recovery.md").read_text(), self.etcd.members[0]
+        section = page.partition(f"# {heading}\n")[2].partition("\n#")[0]
+        script = "".join(re.findall(r"```sh\n(.*?)```", section, re.DOTALL))
+        assert script, f"the manual has no commands below {heading!r}"
+        script = script.replace("/var/lib/etcd", str(survivor.data))
+        script = script.replace("https://etcd-1:2380", survivor.address.peer_url)
+        env = {"PATH": f"{self.etcd.binaries.etcdutl.parent}:{os.environ['PATH']}"}
+        subprocess.run(["sh", "-ec", script], env=env, check=True, timeout=TIMEOUT)
+
+    def restore_from_copy(self):
+        """The survivor crashes, and cannot start with its log any more."""
+        survivor = self.etcd.members[0]
+        survivor.kill()
+        self.run_on_survivor("Restart the survivor alone")
+        shutil.rmtree(survivor.data / "member/wal")
+        self.run_on_survivor("If the survivor does not start")
+        self.etcd.restart(0)
+        assert len(self.ask_survivor("member", "list").splitlines()) == 1
 
     def force_new_cluster(self):
         self.etcd.members[0].stop()
@@ -127,11 +151,26 @@ def test_a_current_survivor_needs_no_recovery_and_grows_to_three_members(site):
 
 
 @pytest.mark.long
-def test_the_agents_bring_back_what_the_survivor_had_missed(site):
+def test_a_current_survivor_that_is_restored_from_its_copy_needs_no_recovery(site):
+    site.let_survivor_lead()
+    write(site.writer, NEW)
+    site.lose_majority()
+    wait_until(lambda: "etcd has no majority" in site.read_health())
+    site.restore_from_copy()
+
+    assert "there is nothing to recover" in site.compare_with_agents().messages
+    write(site.writer, OLD, NEW, LATER)
+    site.check_points()
+    site.add_member(1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("restart", [Site.force_new_cluster, Site.restore_from_copy])
+def test_the_agents_bring_back_what_the_survivor_had_missed(site, restart):
     site.etcd.members[0].stop()
     write(site.writer, NEW, OLD)
     site.lose_majority()
-    site.force_new_cluster()
+    restart(site)
 
     assert re.search(r"(?m)^etcd .* older$", site.compare_with_agents().out)
     wait_until(lambda: "etcd was restored" in site.read_health())
