@@ -82,7 +82,9 @@ def prepare_file_deletion(
     if unlisted := set(shards or ()).difference(*chosen.values()):
         # This is not an error, because a shard that never got a point has no files.
         warnings.append(f"no leftover files of {name_shards(unlisted)} are listed; see `etcdmeta cluster files`")
-    return PreparedChange(store, commands, _describe_extent(snapshot, chosen, discard) if chosen else "", warnings)
+    question = _describe_extent(snapshot, chosen, discard) if chosen else ""
+    is_partial = any(snapshot.is_live(node_id) is False for node_id in node_ids)
+    return PreparedChange(store, commands, question, warnings, is_partial=is_partial)
 
 
 def _require_unowned(snapshot: Snapshot, node_ids: Sequence[int], shard_ids: Collection[int]) -> None:

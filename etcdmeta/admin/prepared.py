@@ -15,7 +15,8 @@ from etcdmeta.store import MetaStore, Outcome
 class PreparedChange:
     """A change that was worked out but not made. Show `review`, then `run` it.
 
-    ``together``: how many commands share one transaction.
+    ``together``: how many commands share one transaction. ``is_partial``: it does only a part of what was asked, as
+    the warnings say.
     """
 
     store: MetaStore = field(repr=False)
@@ -23,6 +24,7 @@ class PreparedChange:
     question: str = ""
     warnings: Sequence[str] = ()
     together: int = 1
+    is_partial: bool = False
 
     def review(self) -> tuple[str, list[str]]:
         """Return a sentence about what is given up, "" if nothing is, and warnings."""

@@ -37,7 +37,7 @@ def test_the_printed_command_frees_the_space_after_a_drop(site, monkeypatch):
         return wait_for(store, *arguments, **options)
 
     monkeypatch.setattr(MetaStore, "wait_for", start_the_node_when_awaited)
-    result = site.run(*command, stdin="y\n", terminal=True)
+    result = site.run(*command, stdin="y\n", terminal=True, code=8)
     assert "this deletes the files of 3 shards on n1 now (3 shards dropped)" in result.messages
     assert "warning: down: n2, n3" in result.messages
     assert "asked node 1 to delete its leftover files of 3 shards" in result.out

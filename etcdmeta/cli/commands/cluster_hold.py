@@ -15,7 +15,7 @@ from etcdmeta.cli.commands.cluster import app, make_listing
 from etcdmeta.cli.display.next_steps import next_lines
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, Patience, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
-from etcdmeta.cli.runtime.exit_codes import PartlyDone
+from etcdmeta.cli.runtime.exit_codes import PARTLY_DONE, PartlyDone
 from etcdmeta.cli.runtime.parse import parse_patience
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.hold import ReleaseFiles
@@ -83,7 +83,7 @@ def files(session: CliSession) -> None:
     epilog="A node that uses Copying, as each DatabaseNode does, keeps the files of shards that were moved, deleted or "
     "dropped for its grace period, a day by default; cluster files lists them. Before it deletes the files of a "
     "shard that still exists, it gives the owners the points that they lack, if its database can do that. "
-    "If this hand-over fails, the files stay.",
+    "If this hand-over fails, the files stay.\n\nExit code 8: a node is down; repeat the command when it is back.",
 )
 def delete_files(
     session: CliSession,
@@ -92,7 +92,7 @@ def delete_files(
     discard: Annotated[
         bool, typer.Option("--discard", help="Skip the hand-over, and give up the points that the owners lack.")
     ] = False,
-) -> None:
+) -> int:
     """Have leftover files deleted now. Asks for confirmation."""
     store, timeout = session.store(), session.remaining_seconds()
     with session.show_progress("waiting for the nodes to list their files"):
@@ -106,6 +106,7 @@ def delete_files(
     execute(session, *change.commands, show=make_files_listing, question=change.question)
     if change.commands and not session.dry_run:
         session.note("the nodes do that in the background; `etcdmeta cluster files` shows what is left, and why")
+    return PARTLY_DONE if change.is_partial and not session.dry_run else 0
 
 
 @subcommand(

@@ -13,6 +13,7 @@ import typer
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
+from etcdmeta.cli.runtime.exit_codes import PARTLY_DONE
 from etcdmeta.cli.runtime.parse import select_policies
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.cli.runtime.terminal import print_screens
@@ -126,14 +127,13 @@ def delete(
             "--expired", help="Delete all groups that are older than their policy keeps data, or exceed its max size."
         ),
     ] = False,
-) -> None:
+) -> int:
     """Delete shard groups. Asks for confirmation.
 
     The data of a deleted group is no longer served.
     """
     if expired:
-        _delete_expired(session, ids or ())
-        return
+        return _delete_expired(session, ids or ())
     if not ids:
         raise InvalidInput("no shard groups given", remedy="give their ids, or --expired")
     numbers = list(map(_parse_group_id, ids))
@@ -141,6 +141,7 @@ def delete(
     question = _describe_deletion(make_group_listing(snapshot, map(snapshot.group, numbers)).items)
     _change_groups(session, [DeleteShardGroup(group_id=number) for number in numbers], numbers, question)
     note_remaining_data(session, describe_deleted_files(snapshot, numbers))
+    return 0
 
 
 @subcommand(app, "precreate", DRY_RUN)
@@ -259,7 +260,7 @@ def _describe_deletion(items: Sequence[GroupItem]) -> str:
 MAX_POLICIES_NAMED = 5
 
 
-def _delete_expired(session: CliSession, policies: Sequence[str]) -> None:
+def _delete_expired(session: CliSession, policies: Sequence[str]) -> int:
     """Delete all groups that have expired by now, of the given policies or of all. Asks for confirmation.
 
     Like the service, this does not trust the clock of this machine alone; see `etcdmeta.services.clock.agreed_time`.
@@ -278,7 +279,8 @@ def _delete_expired(session: CliSession, policies: Sequence[str]) -> None:
         due |= found
         commands.append(command.model_copy(update={"most": max(1, len(found))}))
     questions = [_describe_expiry(list(due.values()))] if due else []
-    by_size = list(_prepare_excess(session, snapshot, policies, now, due))
+    excess = list(_prepare_excess(session, snapshot, policies, now, due))
+    by_size = list(filter(None, excess))
     if by_size and not due:
         commands = []  # They would only say that no group has expired.
     commands += [command for command, _ in by_size]
@@ -288,14 +290,16 @@ def _delete_expired(session: CliSession, policies: Sequence[str]) -> None:
     group_ids = [*due, *(group_id for command, _ in by_size for group_id in command.group_ids)]
     _change_groups(session, commands, group_ids, question)
     note_remaining_data(session, describe_deleted_files(snapshot, due))
+    return PARTLY_DONE if None in excess and not session.dry_run else 0
 
 
 def _prepare_excess(
     session: CliSession, snapshot: Snapshot, texts: Sequence[str], now: int, expired: Collection[int]
-) -> Iterator[tuple[ExpireBySize, str]]:
+) -> Iterator[tuple[ExpireBySize, str] | None]:
     """Yield a command and its extent for each policy that exceeds its max size even without the ``expired`` groups.
 
     A policy with implausible sizes must be named, because the operator may have come for the groups of another one.
+    Otherwise this yields None for it.
     """
     named = set(map(parse_policy, texts))
     for policy in {policy.id: policy for policy in select_policies(snapshot, texts) if policy.max_size}.values():
@@ -310,6 +314,7 @@ def _prepare_excess(
                 f"than twice that size; if that is right, name it: `etcdmeta group delete --expired {policy_argument}`",
                 level="warning",
             )
+            yield None
         else:
             yield command, describe_excess(policy, usage)
 

@@ -80,9 +80,9 @@ def drain(
             store, *nodes, reason=options.reason, zone_label=options.zone_label, timeout=session.remaining_seconds()
         )
     code = _run_change(session, change, options, wait_for_space=force)
-    if code or options.detach or session.dry_run:
+    if options.detach or session.dry_run:
         return code
-    return _report_drained(session, change.node_ids)
+    return _report_drained(session, change.node_ids) or code
 
 
 def _report_drained(session: CliSession, node_ids: Sequence[int]) -> int:

@@ -125,8 +125,8 @@ def show(
 
 _DRAFT_EPILOG = (
     "The plan is stored with an id. No shard moves before the plan is started: by --apply, by --detach, or later by "
-    "etcdmeta plan apply ID.\n\nExit code with --apply: 0 done, 4 it does not fit, 8 paused or aborted before the end, "
-    "130 interrupted."
+    "etcdmeta plan apply ID.\n\nExit code: 0 stored, or done with --apply; 4 it does not fit; 8 some shards cannot "
+    "be moved, or the plan was paused or aborted before the end; 130 interrupted."
 )
 
 
@@ -198,8 +198,8 @@ def replication(
     DRY_RUN,
     epilog="If an agent carries out plans, this command only watches; otherwise it does the work itself. Ctrl-C: the "
     "plan continues on the agent; if this command did the work, the plan is paused. The same command continues it, "
-    "from any machine.\n\nExit code: 0 done, 4 it does not fit, 8 paused or aborted before the end, 124 not done "
-    "before --timeout, 130 interrupted.",
+    "from any machine.\n\nExit code: 0 done, 4 it does not fit, 8 paused or aborted before the end, or a drained "
+    "node still owns shards, 124 not done before --timeout, 130 interrupted.",
 )
 def apply(
     session: CliSession,
@@ -301,13 +301,7 @@ def abort(
     return run_plan(session, plan, PlanOptions(detach=detach), aborting=True)
 
 
-@subcommand(
-    app,
-    "undo",
-    YES,
-    DRY_RUN,
-    epilog="The new plan is stored with an id. It is not started, unless you use --apply or --detach.",
-)
+@subcommand(app, "undo", YES, DRY_RUN, epilog=_DRAFT_EPILOG)
 def undo(session: CliSession, plan: PlanId, options: PlanOptions, force: WaitForSpace = False) -> int:
     """Create a plan that moves the shards of another plan back.
 

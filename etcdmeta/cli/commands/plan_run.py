@@ -39,6 +39,7 @@ from etcdmeta.report.disk_advice import find_rebalance_warnings
 from etcdmeta.report.idle_nodes import warn_of_idle_nodes
 from etcdmeta.report.plan_disks import find_space_warnings
 from etcdmeta.report.plan_review import (
+    describe_left_out,
     removal_question,
     review_plan,
 )
@@ -139,6 +140,9 @@ def process_draft(
 
     Before it starts a plan, it asks for confirmation; see `confirm_plan`. A plan that cannot start is aborted,
     so that it is not left behind. Raises `PlanDoesNotFit`, also in a dry run, unless ``wait_for_space``.
+
+    The exit code is 8 (partly done) if the draft leaves out shards, even if the plan is only stored: it does not
+    remember them, so `plan apply` cannot tell.
     """
     check_force(wait_for_space, options.reason)
     if options.starts:
@@ -148,11 +152,13 @@ def process_draft(
             _require_space(session, draft, options)
         confirm_plan(session, session.store().latest(), draft, question)
     plan_id = _store_draft(session, draft, options)
+    code = exit_codes.PARTLY_DONE if draft.left_out and not session.dry_run else 0
     if plan_id is None or not options.starts:
-        return 0
+        return code
     with aborting_if_refused(session.store(), plan_id, session.remaining_seconds()):
         session.store().start_plan(plan_id, timeout=session.remaining_seconds(), wait_for_space=True)
-    return run_plan(session, plan_id, options, is_new=True)
+    # A drain is judged by what its nodes own in the end, because a follow-up plan may move the rest.
+    return run_plan(session, plan_id, options, is_new=True) or (0 if draft.subjects and not options.detach else code)
 
 
 def _require_space(session: CliSession, draft: PlanDraft, options: PlanOptions) -> None:
@@ -217,6 +223,8 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
     elif not will_run:  # otherwise the plan is printed when it has run
         summary = {"dryRun": dry_run.to_dict()} if dry_run else {}
         output.print_listing(make_plan_listing([item], summary, [*notices, *warnings]), session.read_snapshot()[1])
+    elif draft.left_out and draft.kind != PlanKind.REPAIR:  # a repair says it at its end
+        session.note(describe_left_out(draft.left_out), level="warning")
     return None if plan is None else plan.id
 
 
@@ -231,8 +239,9 @@ def run_plan(
     - ``aborting``: the plan was aborted. Do not start it, but wait until its copies are cancelled.
     - ``is_new``: this command has just created and started the plan.
 
-    The exit code is 0, or 8 (partly done) if a plan was paused or aborted before its end. Raises `PlanNotFound`,
-    `PlanConflict` if the plan cannot start, `WaitTimedOut` after ``--timeout``, and `KeyboardInterrupt`.
+    The exit code is 0, or 8 (partly done) if a plan was paused or aborted before its end, or a drained node still owns
+    shards. Raises `PlanNotFound`, `PlanConflict` if the plan cannot start, `WaitTimedOut` after ``--timeout``, and
+    `KeyboardInterrupt`.
     """
     run = PlanRun(CliOperator(session), plan_id)
     # An agent may already have ended a plan that this command has just started or aborted.
@@ -251,10 +260,11 @@ def run_plan(
         if run.detach() and session.output.is_table:
             session.note(f"an agent carries it out; `{resume_command(run.plans[0])}` shows the progress")
         return 0
-    for error in find_undrained(session.store().latest(), run.drained_nodes):
+    undrained = find_undrained(session.store().latest(), run.drained_nodes)
+    for error in undrained:
         session.note(f"{error.message}; {error.remedy}", level="warning")
     expected = PlanState.ABORTED if aborting else PlanState.DONE
-    return 0 if all(plan.state == expected for plan in run.plans) else exit_codes.PARTLY_DONE
+    return 0 if not undrained and all(plan.state == expected for plan in run.plans) else exit_codes.PARTLY_DONE
 
 
 def resume_plan(session: CliSession, plan: MovePlan, options: PlanOptions) -> int:

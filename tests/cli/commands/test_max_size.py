@@ -128,6 +128,7 @@ def test_above_twice_the_max_size_health_asks_for_a_confirmation(etcd_cli, store
     assert "this deletes 1 expired shard group" in question
     assert "d.autogen loses 3 of its 5 shard groups" in question
     assert "more than twice the max size" in question
+    assert etcd_cli("group", "delete", "--expired", "--yes").code == 8
     assert etcd_cli("group", "delete", "--expired", "d.autogen", "--yes").code == 0
     deleted = store.read_consistent().policy("d").deleted_groups()
     assert [group.exceeded_max_size for group in deleted] == [0, *[2**30] * 3]

@@ -86,7 +86,7 @@ def test_the_question_names_shards_that_cannot_move(cluster: SmallCluster) -> No
     assert f"1 shard cannot be moved: shard {lost}: no live node has a complete copy" in asked.err
     assert "node 1 is removed when it owns no shards any more" in asked.err
     result = cluster.cli("node", "replace", "1", "5", "--yes", "--detach")
-    assert result.code == 0
+    assert result.code == 8
     assert cluster.state(1) == "removing"
 
 

@@ -175,7 +175,7 @@ def test_shard_explain_says_why_a_copy_stays_and_no_screen_advises_a_rebalance(r
     assert (places in explained, "plan rebalance" in explained) == (True, False), explained
     advice = run("shard status", code=10 if store.latest().is_live(3) is False else 0).partition("Next")[2]
     assert ("etcdmeta shard explain 1" in advice, "plan rebalance" in advice) == (True, False), advice
-    assert "nothing to move" in run("plan rebalance")
+    assert "nothing to move" in run("plan rebalance", code=8)
 
 
 def test_shard_explain_names_the_labels_that_differ_and_the_nodes_that_are_free(run, store):
