@@ -17,6 +17,7 @@ from aiohttp import web
 from etcdmeta.agent import Agent
 from etcdmeta.agent.http.audiences import RouteRule, open_to
 from etcdmeta.agent.http.auth import Authenticator
+from etcdmeta.agent.http.cluster_state import explain_old_data
 from etcdmeta.agent.http.refusal_page import adapt_to_browser
 from etcdmeta.agent.http.server import Handler, error_response
 from etcdmeta.errors import EtcdMetaError, TooManyRequests
@@ -187,6 +188,10 @@ class _Api:
         readings |= dict.fromkeys(_SIZE_EVENTS, self._sizes)
         if name == "summary":
             await self._refresh_etcd_troubles()
+        elif name != "members" and request.query.get("consistent") != "false":  # these two have a verdict
+            freshness = self._agent.store.freshness()
+            if freshness.state != "live":
+                return error_response(explain_old_data(freshness.problem))
         result = await asyncio.shield(readings.get(name, self._state).current())
         if isinstance(result, EtcdMetaError):
             return error_response(result)

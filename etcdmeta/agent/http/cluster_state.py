@@ -34,6 +34,14 @@ def explain_refused_agent(error: AccessRefused) -> Unavailable:
     return Unavailable(f"cannot check the request, because the agent is refused: {error.message}", remedy=error.remedy)
 
 
+def explain_old_data(problem: EtcdMetaError | None) -> Unavailable:
+    """Returns the error for a client that asks for a list which the agent cannot confirm."""
+    return Unavailable(
+        "the agent's metadata may be out of date" + (f": {problem.message}" if problem else ""),
+        remedy="send the request again, or add consistent=false to get the last known state",
+    )
+
+
 def is_fault_of_statement(error: EtcdMetaError) -> bool:
     """Whether the error belongs into the statement's result, which has the status 200."""
     return isinstance(error, _OF_STATEMENT)

@@ -24,7 +24,12 @@ from etcdmeta.agent.http.audiences import Audience, RouteRule
 from etcdmeta.agent.http.auth import counting_refusal, get_user, make_missing_database_error, require_read_again
 from etcdmeta.agent.http.auth_refusals import AuthRefusals
 from etcdmeta.agent.http.body import CHUNK_BYTES, read_body
-from etcdmeta.agent.http.cluster_state import is_fault_of_statement, make_request_error, require_created_cluster
+from etcdmeta.agent.http.cluster_state import (
+    explain_old_data,
+    is_fault_of_statement,
+    make_request_error,
+    require_created_cluster,
+)
 from etcdmeta.agent.http.cuts import has_begun_response
 from etcdmeta.agent.http.forms import Form, read_form
 from etcdmeta.agent.http.forward import DataForwarder
@@ -53,7 +58,7 @@ from etcdmeta.errors import (
 )
 from etcdmeta.influxql.messages import influxdb_message
 from etcdmeta.influxql.results import StatementResult, format_csv, format_json
-from etcdmeta.influxql.statements import DataAccess, Statement
+from etcdmeta.influxql.statements import DataAccess, Show, Statement
 from etcdmeta.model.entities import User
 from etcdmeta.store import MetaStore
 from etcdmeta.store.operations import Operation, Outcome, make_operation_id
@@ -171,7 +176,7 @@ class InfluxApi:
         for_database = [isinstance(statement.action, DataAccess) for statement in statements]
         if self._forwarder is None or not any(for_database):
             return await self._run_in_thread(
-                lambda: encode_results(request, form, self._execute(request, statements, user))
+                lambda: encode_results(request, form, self._execute(request, form, statements, user))
             )
         if not all(for_database):
             raise InvalidInput("the query has statements about both data and metadata", remedy="send them separately")
@@ -223,7 +228,7 @@ class InfluxApi:
         return statements
 
     def _execute(
-        self, request: web.Request, statements: Sequence[Statement], user: User | None
+        self, request: web.Request, form: Mapping[str, str], statements: Sequence[Statement], user: User | None
     ) -> list[StatementResult | str]:
         """Returns the result or the error of each statement. Stops at the first error.
 
@@ -231,6 +236,12 @@ class InfluxApi:
         """
         store = self._store()
         store.snapshot()  # without usable data, the request fails as a whole, so that a client can try another agent
+        shown = {each.action.subject for each in statements if isinstance(each.action, Show)}
+        if shown - {"STATS", "DIAGNOSTICS"} and form.get("consistent") != "false":
+            try:
+                store.read_consistent()
+            except EtcdMetaError as error:
+                raise explain_old_data(error) from None
         actor = f"{_name_client(request, user)} via {self._info.name}"
 
         def commit(commands: Sequence[Command]) -> tuple[Outcome, ...]:

@@ -202,7 +202,8 @@ def test_logins_during_an_outage(etcd_cluster, etcd_prefix, proxy_factory, grace
         store.internal._timeout = 0.05
         proxy.cut()
         wait_until(lambda: store.freshness().state != "live", "the outage is noticed")
-        assert ask(port, q="SHOW DATABASES", **ADMIN).status == ask(port, "GET /", **ADMIN).status == status
+        shown = ask(port, q="SHOW DATABASES", consistent="false", **ADMIN)
+        assert shown.status == ask(port, "GET /", **ADMIN).status == status
 
 
 @pytest.mark.long
