@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import IO
 
 from etcdmeta.admin.hints import names_cluster
 from etcdmeta.admin.operator import ASK_SECONDS, AgentTls, Operator
@@ -231,15 +232,17 @@ def prepare_restore(
     keep_expired: bool = False,
     id_margin: int = ID_MARGIN,
     timeout: float | None = None,
+    stream: IO[bytes] | None = None,
 ) -> Restore:
     """Check that a backup can be restored under the store's name, and ask agents for the ids in use. Changes nothing.
 
     ``keep_expired``: policies with expired shard groups keep their data forever, and each max size is turned off.
+    ``stream``: has the backup; ``file`` is then only its name in the history.
     Raises `InvalidInput` if the file is damaged, and `PrefixNotEmpty` if there is a cluster.
     """
     operator = Operator(store, timeout)
     require_etcd_access(store.strategy)
-    content = read_backup_file(Path(file))
+    content = read_backup_file(Path(file), stream)
     snapshot = load_snapshot(content.records)
     expired, unlimited_policies = find_expired(snapshot, keep=keep_expired)
     if unlimited_policies:

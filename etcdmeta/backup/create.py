@@ -102,12 +102,18 @@ def write_backup(
     ``now`` is in nanoseconds since 1970. Records that cannot be decoded are copied as they are. Raises the errors of
     `read_records` and `create_output_file`.
     """
-    revision, found = _list_existing_cluster(store, timeout)
-    records, agents = list(filter(belongs_in_backup, found)), _list_agent_addresses(found)
+    content = make_backup(store, now=now, timeout=timeout)
     with create_output_file(path, overwrite=overwrite) as file:
-        file.write(encode_cluster(store.keyspace.cluster, revision, records, now=now, agents=agents))
+        file.write(content)
         file.seek(0)
         return parse_backup(file.read())
+
+
+def make_backup(store: MetaStore, *, now: int, timeout: float | None = None) -> bytes:
+    """Returns what `write_backup` writes."""
+    revision, found = _list_existing_cluster(store, timeout)
+    records, agents = list(filter(belongs_in_backup, found)), _list_agent_addresses(found)
+    return encode_cluster(store.keyspace.cluster, revision, records, now=now, agents=agents)
 
 
 def _list_agent_addresses(found: Sequence[KeyValue]) -> list[str]:
@@ -178,6 +184,13 @@ def create_output_file(path: Path, *, overwrite: bool) -> Iterator[BinaryIO]:
     Raises `Refused` if the file exists and ``overwrite`` is False, even if it was created meanwhile; `InvalidInput` if
     it cannot be written; `OSError` if it was written, but its name may be lost in a power failure.
     """
+    # The new file would take the place of the pipe or device, or of the link /dev/stdout.
+    if path.parent == Path("/dev") or (path.exists() and not path.is_file()):
+        raise InvalidInput(
+            f"cannot write {path}: it is not a regular file",
+            value=str(path),
+            remedy="name a file, or - for standard output",
+        )
     if path.exists() and not overwrite:
         raise _file_exists_error(path)
     # Two commands may write the same path at once, so each has its own temporary file.

@@ -16,13 +16,13 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from operator import attrgetter
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 from google.protobuf.message import DecodeError
 
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import RetentionPolicy
-from etcdmeta.reading import MAX_BACKUP_BYTES, describe_packing, is_bolt_database, read_file
+from etcdmeta.reading import MAX_BACKUP_BYTES, describe_packing, is_bolt_database, read_file, read_stream
 from etcdmeta.records import keys
 from etcdmeta.records.codec import check_value, encode_record, parse_message
 from etcdmeta.records.keys import RecordKind
@@ -156,15 +156,18 @@ def is_backup(content: bytes) -> bool:
     return content.startswith(MAGIC)
 
 
-def read_backup_file(path: Path) -> Backup:
-    """`parse_backup` for a file. Another kind of file is refused by its first bytes. Raises `InvalidInput`."""
+def read_backup_file(path: Path, stream: IO[bytes] | None = None) -> Backup:
+    """`parse_backup` for a file, or for the ``stream`` that ``path`` stands for.
+
+    Another kind of file is refused by its first bytes. Raises `InvalidInput`.
+    """
 
     def find_limit(head: bytes) -> int:
         _require_backup(head)
         return MAX_BACKUP_BYTES
 
     try:
-        return parse_backup(read_file(path, find_limit))
+        return parse_backup(read_file(path, find_limit) if stream is None else read_stream(stream, find_limit))
     except OSError as error:
         raise InvalidInput(f"cannot read {path}: {error.strerror}", value=str(path)) from None
 

@@ -12,10 +12,10 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from etcdmeta.cli.display.pipes import ignore_broken_pipe
-from etcdmeta.cli.runtime.exit_codes import INTERRUPTED, USAGE, report_error, report_usage_error
+from etcdmeta.cli.runtime.exit_codes import INTERRUPTED, UNKNOWN, USAGE, report_error, report_usage_error
 from etcdmeta.cli.runtime.session import CliSession, Declined
 from etcdmeta.cli.tree import COMPLETE_VARIABLE
-from etcdmeta.errors import InvalidInput
+from etcdmeta.errors import InvalidInput, NotFound, NotInitialised
 
 if TYPE_CHECKING:
     from typer.exceptions import TyperException
@@ -80,7 +80,8 @@ def run(session: CliSession, arguments: list[str], program: Program | None = Non
         session.stderr.write(session.complete_commands(message) + "\n")
         return INTERRUPTED
     except Exception as error:  # noqa: BLE001  every error has its exit code
-        return report_error(session, error)
+        may_exist = session.has_old_data and isinstance(error, NotFound | NotInitialised)
+        return report_error(session, error, code=UNKNOWN if may_exist else None)
 
 
 def _parse_and_run(session: CliSession, arguments: list[str], program: Program | None) -> int:
@@ -93,7 +94,7 @@ def _parse_and_run(session: CliSession, arguments: list[str], program: Program |
     try:
         with closing(session), command.make_context(name, arguments, obj=session) as ctx:
             try:
-                return command.invoke(ctx) or 0
+                return command.invoke(ctx) or (UNKNOWN if session.has_old_data else 0)
             finally:
                 session.source_warning.release()
     except typer.Exit as exit_:

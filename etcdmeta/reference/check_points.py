@@ -11,11 +11,12 @@ from etcdmeta.node.point_backups import check_points
 def main(arguments: Sequence[str] | None = None) -> int:
     """Returns the exit code."""
     parser = argparse.ArgumentParser(prog="python -m etcdmeta.reference.check_points", description=__doc__)
-    parser.add_argument("files", metavar="FILE", nargs="+", help="an answer of /read?format=arrow, plain or in gzip")
+    about = "an answer of /read?format=arrow, plain or in gzip; - is standard input"
+    parser.add_argument("files", metavar="FILE", nargs="+", help=about)
     exit_code = 0
     for file in parser.parse_args(arguments).files:
         try:
-            count = check_points(file)
+            count = check_points("/dev/stdin" if file == "-" else file)
         except (PointsRefused, OSError) as error:
             sys.stderr.write(f"error: {file}: {error}\n")
             exit_code = 1

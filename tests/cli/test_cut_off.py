@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -120,7 +121,7 @@ def test_a_screen_says_it_once(cli: Cli, site: CuttableAgent, screen: str) -> No
 def test_an_error_does_not_hide_the_warning(cli: Cli, site: CuttableAgent) -> None:
     site.cut_off()
     result = cli("node", "show", "2", env=site.env, terminal=True)
-    assert (result.code, result.messages.count(CAUSE)) == (3, 1)
+    assert (result.code, result.messages.count(CAUSE)) == (12, 1)
 
 
 def test_old_nodes_are_not_ok(cli: Cli, site: CuttableAgent) -> None:
@@ -195,3 +196,56 @@ def test_watch_notices_at_its_end_that_etcd_is_frozen(
         result = cli("watch", "--endpoints", etcd.endpoints[0], "--timeout", "30m")
     etcd.thaw(0)
     assert (result.code, "may be missing" in result.messages) == (5, True)
+
+
+# --- An agent that has lost etcd
+
+OLD_DATA_EXIT_CODES = {
+    **dict.fromkeys(["db list", "db show metrics", "rp list metrics", "group list metrics", "group show 1"], 12),
+    **dict.fromkeys(["cq list", "sub list", "record list", "user list", "plan list", "cluster info"], 12),
+    **dict.fromkeys(["shard show 1", "shard map", "cluster id", "cluster files", "agent status", *SCREENS], 12),
+    "query 'SHOW DATABASES'": 12,
+    "node list --watch --timeout 1s": 12,
+    "db show new": 12,  # It may exist by now.
+    # These would have taken the old data for an answer.
+    **dict.fromkeys(["shard wait 1", "db drop metrics --dry-run", "plan rebalance --apply", "cluster revision"], 5),
+    **dict.fromkeys(["history", "export -", "backup -", "query 'DROP DATABASE metrics' --dry-run"], 5),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("command", "code"), OLD_DATA_EXIT_CODES.items())
+def test_no_command_succeeds_on_old_data(cli: Cli, site: CuttableAgent, command: str, code: int) -> None:
+    site.cut_off()
+    result = cli("--timeout", "30m" if code == 12 else "1s", *shlex.split(command), env=site.env)
+    assert result.code == code, result.err
+    assert ("the data shown is" in result.messages) if code == 12 else (result.out == "")
+
+
+@pytest.mark.long
+def test_a_list_notices_an_outage_before_its_agent_does(
+    cli: Cli, etcd_cluster_factory: ClusterFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etcd = etcd_cluster_factory(1)
+    with MetaStore.open(etcd.endpoints, timeout=60) as store, serve_agent(store) as agent:
+        store.add_node("db-1:8088")
+        store.create_database("metrics", replicas=1)
+        line = "db", "list", "-o", "json", "--endpoints", f"agent://{agent.address}", "--timeout", "30m"
+        assert cli(*line).code == 0
+        monkeypatch.setattr("etcdmeta.cli.runtime.session.CONNECT_SECONDS", 0.3)
+        etcd.freeze(0)
+        try:
+            result = cli(*line)
+        finally:
+            etcd.thaw(0)
+    assert (result.code, [item["name"] for item in result.items]) == (12, ["metrics"])
+    assert "the data shown is" in result.json["warnings"][0]
+
+
+def test_a_watched_screen_that_begins_in_an_outage_can_end_well(site: CuttableAgent) -> None:
+    site.cut_off()
+    with running("node list --watch -o jsonl", site.env) as watch:
+        watch.wait_for('"current": false')
+        site.link.reconnect()
+        watch.wait_for_note(BACK)
+        assert watch.end() == 0

@@ -135,7 +135,7 @@ def test_warning_if_agent_lost_its_connection_to_etcd(cli: Cli) -> None:
                 assert time.monotonic() < deadline
                 threading.Event().wait(0.01)  # there is no event to wait for
             result = cli("db", "list", "-q", "--timeout", "4s", *connection)
-    assert result.code == 0
+    assert result.code == 12
     assert "metrics" in result.out
     assert "warning: the data shown is" in result.err
     assert "has no connection to etcd" in result.err

@@ -16,6 +16,7 @@ from etcdmeta.cli.display.table import RenderOptions, render_table
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, single_command, subcommand
 from etcdmeta.cli.runtime.exit_codes import REFUSED
 from etcdmeta.cli.runtime.session import CliSession, confirm
+from etcdmeta.cli.runtime.standard_streams import check_stdout, write_stdout
 from etcdmeta.errors import InvalidInput, Refused
 from etcdmeta.influxdb import Dialect, Loss, export_data
 from etcdmeta.model.names import pluralize
@@ -101,8 +102,8 @@ def export(
         raise InvalidInput("--format influxdb and --dialect must be used together", remedy=f"add {missing}")
     if format_ == "json" and (lossy or all_owners):
         raise InvalidInput("--lossy and --all-owners are only for --format influxdb", rule="json has all owners")
-    if file == "-":
-        _check_stdout(session, format_)
+    if file == "-" and not session.dry_run:
+        check_stdout(session.output, is_binary=format_ == "influxdb")
     overwrite = file != "-" and Path(file).exists()
     if overwrite:
         confirm(session, f"this overwrites {file}")
@@ -128,8 +129,11 @@ def export(
                 rule="metadata is only left out with --lossy",
                 remedy="choose another --dialect or --format json, or add --lossy",
             )
-    if not session.dry_run:
-        _write_export(session, file, content, overwrite=overwrite)
+    if file == "-" and not session.dry_run:
+        write_stdout(session.output, content)
+    elif not session.dry_run:
+        with create_output_file(Path(file), overwrite=overwrite) as target:
+            target.write(content)
     item = ExportItem(
         file=None if file == "-" else file,
         format=format_,
@@ -144,32 +148,6 @@ def export(
     if session.dry_run and losses and not lossy:
         session.note("this export would be refused without --lossy", level="warning")
         raise typer.Exit(REFUSED)
-
-
-def _check_stdout(session: CliSession, format_: ExportFormat) -> None:
-    if session.dry_run:
-        return
-    if not session.output.is_table:
-        raise InvalidInput(
-            "standard output cannot have both the export and the output of -o", remedy="write to a file, or omit -o"
-        )
-    if format_ == "influxdb" and session.stdout.isatty():
-        raise InvalidInput(
-            "the format influxdb is binary, and standard output is a terminal", remedy="write to a file or a pipe"
-        )
-
-
-def _write_export(session: CliSession, file: str, content: bytes, *, overwrite: bool) -> None:
-    if file != "-":
-        with create_output_file(Path(file), overwrite=overwrite) as target:
-            target.write(content)
-        return
-    binary = getattr(session.stdout, "buffer", None)
-    if binary is None:
-        session.stdout.write(content.decode())
-    else:
-        binary.write(content)
-        binary.flush()
 
 
 def _count_records(snapshot: Snapshot, format_: ExportFormat) -> dict[str, int]:

@@ -88,6 +88,7 @@ def query(
         raise InvalidInput("the query has no statement", remedy="`etcdmeta help influxql` lists the statements")
     if text != "-":
         _check_argument(session, statements)
+    session.may_show_old_data = all(statement.is_read_only for statement in statements)
     snapshot, _ = session.read_snapshot()
     if session.dry_run:
         _dry_run(session, statements)

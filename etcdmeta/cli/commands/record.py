@@ -98,7 +98,9 @@ def set_(
     name: Name,
     value: Annotated[str | None, typer.Argument(metavar="JSON", help="The value; - reads stdin.")] = None,
     db: Database = None,
-    file: Annotated[str | None, typer.Option("--file", metavar="FILE", help="Read the value from this file.")] = None,
+    file: Annotated[
+        str | None, typer.Option("--file", metavar="FILE", help="File with the value; - is standard input.")
+    ] = None,
     if_version: Annotated[
         int | None, typer.Option(metavar="N", min=0, help="Only if the record has this version; 0: if there is none.")
     ] = None,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -11,7 +10,7 @@ from etcdmeta.admin.recovery import AskedAgents, prepare_restore
 from etcdmeta.backup.create import compare_with_backup, require_etcd_access
 from etcdmeta.backup.restore import abort_restore, read_unfinished_restore
 from etcdmeta.backup.sources import FOLLOW_TIMEOUT
-from etcdmeta.cli.commands.backup import read_backup
+from etcdmeta.cli.commands.backup import find_stream, read_backup
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, single_command, subcommand
 from etcdmeta.cli.runtime.exit_codes import REFUSED
 from etcdmeta.cli.runtime.keep_expired import KeepExpired
@@ -76,7 +75,7 @@ app = single_command()
 )
 def restore(
     session: CliSession,
-    file: Annotated[Path | None, typer.Argument(metavar="FILE", help="Backup file.")] = None,
+    file: Annotated[str | None, typer.Argument(metavar="FILE", help="Backup file; - is standard input.")] = None,
     verify: Annotated[
         bool, typer.Option("--verify", help="Compare the cluster with the backup, without changing anything.")
     ] = False,
@@ -114,7 +113,7 @@ def finish_restore(session: CliSession, agents: AskedAgents, generation: int) ->
         session.note("plans, repair and retention wait until you release the cluster: see `etcdmeta help recovery`")
 
 
-def _restore(session: CliSession, file: Path, *, keep_expired: bool, id_margin: int) -> None:
+def _restore(session: CliSession, file: str, *, keep_expired: bool, id_margin: int) -> None:
     store = session.store()
     addresses = KnownAgents(session.settings, session.environ).addresses
     with session.show_progress(f"reading {file}, and asking the agents"):
@@ -126,6 +125,7 @@ def _restore(session: CliSession, file: Path, *, keep_expired: bool, id_margin: 
             tls=agent_tls(session),
             id_margin=id_margin,
             timeout=session.remaining_seconds(),
+            stream=find_stream(session, file),
         )
     if prepared.move_refusal is not None and not session.dry_run:
         raise prepared.move_refusal  # before the question
@@ -135,7 +135,7 @@ def _restore(session: CliSession, file: Path, *, keep_expired: bool, id_margin: 
         session.note(warning, level="warning")
     session.note(f"{id_margin} ids of each kind are skipped above all known ones")
     item = RestoreItem(
-        file=str(file),
+        file=file,
         state="planned",
         cluster=store.cluster_name,
         cluster_id=header.cluster_id,
@@ -158,14 +158,14 @@ def _restore(session: CliSession, file: Path, *, keep_expired: bool, id_margin: 
     finish_restore(session, prepared.agents, done.generation)
 
 
-def _verify_restored(session: CliSession, file: Path) -> int:
+def _verify_restored(session: CliSession, file: str) -> int:
     """Returns the exit code."""
     backup = read_backup(session, file)
     with session.show_progress("comparing"):
         found = compare_with_backup(session.store(), backup, session.remaining_seconds())
     first = found.first_key.decode("ascii", "backslashreplace")
     item = RestoreItem(
-        file=str(file),
+        file=file,
         state="different" if first else "verified",
         cluster=session.settings.cluster,
         cluster_id=backup.header.cluster_id,

@@ -1,7 +1,8 @@
 """Output to a pipe whose reader leaves early, as ``head`` does.
 
 The command still runs to its end: a change is not left half done, and the exit code is the same as without the pipe.
-Only commands whose output never ends ask whether there is still a reader.
+Only commands whose output never ends ask whether there is still a reader. The content of a file is an exception,
+because a part of it is useless: see `write_completely`.
 """
 
 from __future__ import annotations
@@ -36,6 +37,17 @@ def ignore_broken_pipe(stream: TextIO) -> TextIO:
         errors=stream.errors,
         line_buffering=stream.line_buffering or stream.write_through,
     )
+
+
+def write_completely(stream: TextIO, content: bytes) -> None:
+    """Raises `BrokenPipeError` if the reader has left, also after `ignore_broken_pipe`."""
+    binary = getattr(stream, "buffer", None)
+    if binary is None:  # a stream in memory
+        stream.write(content.decode())
+        return
+    strict: Any = super(_Pipe, binary) if isinstance(binary, _Pipe) else binary
+    strict.write(content)
+    strict.flush()
 
 
 def has_reader(stream: TextIO) -> bool:

@@ -34,7 +34,8 @@ from typer.models import OptionInfo, ParameterInfo
 from etcdmeta.cli.runtime.completion import find_completer
 from etcdmeta.cli.runtime.help_format import HelpLayout
 from etcdmeta.cli.runtime.known_names import suggest_similar_names
-from etcdmeta.cli.runtime.session import CliSession, check_at_generation
+from etcdmeta.cli.runtime.session import CliSession, can_show_old_data, check_at_generation
+from etcdmeta.cli.runtime.standard_streams import refuse_stream
 from etcdmeta.cli.tree import COMMANDS, HELP_SECTIONS, LOG_FORMATS, OUTPUT_FORMATS, TopLevelCommand, translate_command
 from etcdmeta.errors import NotFound, Unavailable
 from etcdmeta.quoting import quote_word
@@ -214,10 +215,21 @@ class SubcommandGroup(_GlobalOptionsMixin, _SuggestingGroup):
 class Subcommand(_GlobalOptionsMixin, HelpLayout, TyperCommand):
     """A command that accepts the global options, too."""
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """A path accepts ``-`` only if its help says so. This looks at the words, because a `Path` loses ``./``."""
+        values = {} if ctx.resilient_parsing else self.make_parser(ctx).parse_args(list(args))[0]
+        for param in self.params:
+            if getattr(param, "metavar", "") in ("FILE", "DIR") and "- is standard" not in getattr(param, "help", ""):
+                value = values.get(param.name or "")
+                for path in value if isinstance(value, list | tuple) else [value]:
+                    refuse_stream(path, param.opts[0] if param.opts[0].startswith("-") else "this argument")
+        return super().parse_args(ctx, args)
+
     def invoke(self, ctx: Any) -> Any:
         """Run the command. Usage error if ``--at-generation`` is given and the command does not support it."""
         if isinstance(ctx.obj, CliSession):
             check_at_generation(ctx, ctx.obj)
+            ctx.obj.may_show_old_data = can_show_old_data(ctx)
         try:
             return super().invoke(ctx)
         except NotFound as error:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TextIO, overload
 from etcdmeta.cli.display.pipes import has_reader
 from etcdmeta.cli.runtime.passwords import find_etcd_password, find_etcd_password_file
 from etcdmeta.cli.runtime.source_warning import SourceWarning
-from etcdmeta.errors import ConfigurationInvalid, InvalidInput, Unavailable, WaitTimedOut
+from etcdmeta.errors import ClusterProblem, ConfigurationInvalid, InvalidInput, LimitReached, Unavailable, WaitTimedOut
 from etcdmeta.quoting import escape_controls
 from etcdmeta.report.printed_commands import add_connection_flags
 
@@ -62,6 +62,8 @@ class CliSession:
         self._warnings: deque[str] = deque(maxlen=1000)  # bounded, because a watch may run for days
         self.outage = ""  # why agents are used instead of etcd, if the cause is known
         self.is_from_agents = False  # whether agents are used because etcd does not answer
+        self.may_show_old_data = False  # whether the command works with an agent that is cut off from etcd
+        self.has_old_data = False  # whether it has used that, so that its exit code cannot be 0
         self.source_warning = SourceWarning(self._note_after_output)
         self.completion_exit_code = 0  # asks the shell for paths; see `etcdmeta.cli.runtime.completion`
         self._started_at = time.monotonic()
@@ -221,9 +223,11 @@ class CliSession:
         ``sync=False`` is for commands that report on the endpoints in the settings: it uses exactly those.
         ``or_agents`` is for screens that must work without etcd: it then uses the `KnownAgents`, with a warning.
         On a terminal, the screen may take that from `source_warning`; otherwise it follows the output.
-        Raises ConfigurationInvalid, and what `MetaStore.open` raises.
+        Raises ConfigurationInvalid, and what `MetaStore.open` raises; also `Unavailable` if agents have only old data,
+        unless `may_show_old_data`.
         """
         if self._store is None:
+            self.may_show_old_data |= or_agents
             self._store = self._open_store(wait=wait, or_agents=or_agents, sync=sync)
         return self._store
 
@@ -247,7 +251,7 @@ class CliSession:
             from etcdmeta.store import MetaStore
 
             agents, etcd_problem = KnownAgents(settings, self.environ), ""
-            accepts_old_data = wait and or_agents and settings.uses_agents
+            accepts_old_data = wait and self.may_show_old_data and settings.uses_agents
             has_fallback = or_agents and bool(agents.addresses)
             timeout = self.remaining_seconds(CONNECT_SECONDS) / (2 if has_fallback and settings.timeout else 1)
             try:
@@ -278,6 +282,8 @@ class CliSession:
                 store, etcd_problem, self.is_from_agents = fallback, error.message, True
                 self.outage = NO_MAJORITY if error.rule == MAJORITY_RULE else ""
             self._resources.enter_context(store)
+            if wait and (settings.uses_agents or self.is_from_agents):
+                self._confirm_agent_data(store, timeout)
         if wait:
             agents.remember(store.latest())
             fresh = store.freshness()
@@ -286,16 +292,28 @@ class CliSession:
             self._warn_about_source(store, etcd_problem, is_screen=or_agents)
         return store
 
+    def _confirm_agent_data(self, store: MetaStore, timeout: float) -> None:
+        """An agent answers from its cache, and needs some seconds to notice that it has lost etcd."""
+        try:
+            store.wait_live(0)
+            store.read_consistent(min(timeout, CONNECT_SECONDS) if self.may_show_old_data else timeout)
+        except ClusterProblem:
+            pass  # etcd has answered, and the command reports the problem
+        except (Unavailable, LimitReached, WaitTimedOut):
+            if not self.may_show_old_data:
+                raise
+            self.has_old_data = True
+
     def _warn_about_source(self, store: MetaStore, etcd_problem: str, *, is_screen: bool) -> None:
         """``etcd_problem``: why the store uses agents although the settings name etcd; "" if it does not."""
         from etcdmeta.model.outages import IF_MAJORITY_IS_LOST, RESTORED_DATA, describe_old_data
 
         fresh = store.freshness()
-        is_cut_off = fresh.state != "live"  # an agent that has lost its connection to etcd still serves what it has
+        is_cut_off = self.has_old_data or fresh.state != "live"
         parts = [etcd_problem, "showing what the agents know"] if etcd_problem else []
         if is_cut_off:
-            agent_problem = fresh.problem.message if fresh.problem and not self.outage else ""
-            parts.append(describe_old_data(fresh.age, agent_problem))
+            agent_problem = fresh.problem.message if fresh.problem else "etcd has not confirmed it"
+            parts.append(describe_old_data(fresh.age, "" if self.outage else agent_problem))
         elif store.latest().has_unaccepted_restore:
             parts.append(RESTORED_DATA)
         if self.outage:
@@ -324,18 +342,19 @@ class CliSession:
         from etcdmeta.store.reading import watch_snapshots
 
         for snapshot in watch_snapshots(self.store(), lambda: self.remaining_seconds(math.inf)):
-            self._forget_ended_outage()
+            self._follow_outage()
             yield snapshot
 
     def report_connection(self) -> None:
         """Say on stderr when the store is cut off from etcd, and when it is back. For commands that go on for long."""
-        self._forget_ended_outage()
+        self._follow_outage()
         self.source_warning.update(self.store().freshness())
 
-    def _forget_ended_outage(self) -> None:
-        """The next outage may have another cause."""
-        if self.outage and self.store().freshness().state == "live":
-            self.outage = ""
+    def _follow_outage(self) -> None:
+        is_live = self.store().freshness().state == "live"
+        self.has_old_data = self.may_show_old_data and not is_live
+        if is_live:
+            self.outage = ""  # The next one may have another cause.
 
     def watch_changes(self, snapshot: Snapshot) -> Iterator[Change | Lagged | None]:
         """Return each change after ``snapshot``, and None after each second without one.
@@ -402,11 +421,23 @@ def _is_c_locale(environ: Mapping[str, str]) -> bool:
     return bool(sys.flags.utf8_mode) and not environ.get("PYTHONUTF8")
 
 
-# --- ``--at-generation``: the commands that can show the past.
+# --- The commands that can show the past: with ``--at-generation``, or from an agent that is cut off from etcd.
 
 _PAST_GROUPS = frozenset({"node", "db", "rp", "group", "cq", "sub", "record", "user", "shard", "plan"})
 _PAST_SUBCOMMANDS = frozenset({"list", "show"})
 _PAST_SCREENS = frozenset({("shard", "status"), ("shard", "map"), ("user", "grants")})
+_OTHER_VIEWS = frozenset({"cluster info", "cluster id", "cluster files", "plan verify", "shard timeline"})
+
+
+def _can_show_past(words: list[str]) -> bool:
+    group, subcommand = (words[0], words[-1]) if words else ("", "")
+    return (group in _PAST_GROUPS and subcommand in _PAST_SUBCOMMANDS) or (group, subcommand) in _PAST_SCREENS
+
+
+def can_show_old_data(ctx: Any) -> bool:
+    """Whether the command only shows metadata. The others would act on it, or answer a question with it."""
+    words = ctx.command_path.split()[1:]
+    return _can_show_past(words) or " ".join(words) in _OTHER_VIEWS
 
 
 def check_at_generation(ctx: Any, session: CliSession) -> None:
@@ -414,8 +445,7 @@ def check_at_generation(ctx: Any, session: CliSession) -> None:
     if session.at_generation is None:
         return
     words = ctx.command_path.split()[1:]
-    group, subcommand = (words[0], words[-1]) if words else ("", "")
-    supported = (group in _PAST_GROUPS and subcommand in _PAST_SUBCOMMANDS) or (group, subcommand) in _PAST_SCREENS
+    supported = _can_show_past(words)
     if not supported or ctx.params.get("watch"):
         command = " ".join(words) + (" --watch" if supported else "")
         ctx.fail(f"{command} does not support --at-generation; list, show, shard status, shard map and user grants do")

@@ -13,6 +13,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from etcdmeta.cli.runtime.standard_streams import refuse_stream
 from etcdmeta.cli.tree import LOG_FORMATS, OUTPUT_FORMATS
 from etcdmeta.errors import ConfigurationInvalid, InvalidDuration
 from etcdmeta.model.node_token import refuse_token_as_file
@@ -200,6 +201,8 @@ def _find_given(spec: _SettingSpec, flags: Mapping[str, Any], environ: Mapping[s
         if value is True:
             return Setting(spec.name, "true", source)
         if value:
+            if spec.name == "config" or (spec.is_path and spec.name != "password-file"):
+                refuse_stream(value, source)
             return Setting(spec.name, str(expand_home(value)) if spec.is_path else value, source)
     return Setting(spec.name)
 
@@ -333,6 +336,7 @@ def _parse_table(
         if "\0" in value:
             raise ConfigurationInvalid(f"{location}: {key} contains the character U+0000", value=key)
         if spec.is_path:
+            refuse_stream(value, f"{location}: {key}")
             values[key] = str(file.parent / expand_home(value))
         else:
             values[key] = [value] if spec.is_list and isinstance(value, str) else value
