@@ -151,6 +151,7 @@ def test_a_current_survivor_needs_no_recovery_and_grows_to_three_members(site):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_a_current_survivor_that_is_restored_from_its_copy_needs_no_recovery(site):
     site.let_survivor_lead()
     write(site.writer, NEW)

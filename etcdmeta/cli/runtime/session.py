@@ -295,7 +295,8 @@ class CliSession:
     def _confirm_agent_data(self, store: MetaStore, timeout: float) -> None:
         """An agent answers from its cache, and needs some seconds to notice that it has lost etcd."""
         try:
-            store.wait_live(0)
+            if store.freshness().problem is not None:
+                store.wait_live(0)  # raises it, which saves the wait for etcd
             store.read_consistent(min(timeout, CONNECT_SECONDS) if self.may_show_old_data else timeout)
         except ClusterProblem:
             pass  # etcd has answered, and the command reports the problem
