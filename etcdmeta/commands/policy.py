@@ -35,7 +35,9 @@ MAX_REPLICAS: Final = 2**32 - 1
 
 # Only commands check the units. The records that they write are read back as they are.
 DurationSetting = Annotated[Duration | None, BeforeValidator(require_duration_unit)]
+"""A `Duration`, text such as ``"7d"``, or nanoseconds that are whole seconds or at least an hour."""
 SizeSetting = Annotated[int | None, PlainValidator(to_size_setting)]
+"""Text such as ``"500GB"``, or a number of bytes that is 0 or at least 1 MiB."""
 
 
 class CreatePolicy(Command):
