@@ -67,19 +67,15 @@ def _may_be_large(request: web.Request) -> bool:
 
 async def _delete(node: DatabaseNode, request: web.Request, posted: Form, actor: str) -> web.Response:
     form = posted.parameters
+    # These come first, because an agent learns from their refusal that the node knows them.
+    dry_run, min_copies = posted.is_dry_run(), get_min_copies(form)
     try:
         with counting_refusal(request):
             deletions = await run_in_thread(_parse, node, form, get_user(request))
     except PermissionDenied as refusal:
         return encode_refusal(refusal)
     check_deletion_parameters(form)
-    deleter = _Deleter(
-        node,
-        database=get_database(form),
-        min_copies=get_min_copies(form),
-        dry_run=posted.is_dry_run(),
-        actor=actor,
-    )
+    deleter = _Deleter(node, database=get_database(form), min_copies=min_copies, dry_run=dry_run, actor=actor)
     try:
         await deleter.execute(deletions)
     except EtcdMetaError as error:

@@ -147,11 +147,11 @@ class DataForwarder:
         return response
 
     async def try_out(self, request: web.Request, path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
-        """Posts without a body, with the client's credentials. Returns the status and the start of the answer."""
+        """Posts without a body, with the client's credentials. Returns the status, and the start of a typed refusal."""
         headers = _select(self._select_request_headers(request), ("Authorization",))
         _translate_to_v1(headers)
         async with self._ask(request, "POST", path, headers, params=parameters) as answer:
-            return answer.status, await _read_up_to(answer, _MAX_REFUSAL_BYTES)
+            return answer.status, await _read_up_to(answer, _MAX_REFUSAL_BYTES) if "X-Reason" in answer.headers else b""
 
     def _select_request_headers(self, request: web.Request) -> dict[str, str]:
         """A node's token stays on this machine."""

@@ -143,7 +143,7 @@ class InfluxApi:
             raise make_missing_database_error(database)
         with self._open_buffer() as body:
             await read_body(request, body, MAX_WRITE_BYTES)
-            await require_known(self._forwarder, request, parameters)
+            await require_known(self._forwarder, request, WRITE_PATH, parameters)
             return await self._forwarder.forward(request, WRITE_PATH, parameters, body)
 
     async def _read(self, forwarder: DataForwarder, path: str, request: web.Request) -> web.StreamResponse:
@@ -187,7 +187,7 @@ class InfluxApi:
                 return encode_results(request, form, [error if each is failed else NOT_EXECUTED for each in statements])
         parameters = {name: value for name, value in form.items() if name not in ("q", "params")}
         if any(statement.deletes_points for statement in statements):
-            await require_known(self._forwarder, request, parameters)
+            await require_known(self._forwarder, request, request.path, parameters)
         text = "; ".join(statement.text for statement in statements)
         return await self._forwarder.forward(
             request, request.path, parameters, {"q": text}, _name_client(request, user)

@@ -270,7 +270,7 @@ def test_no_parameter_of_ours_goes_to_a_database_that_ignores_it(
     store.create_database("d")
     database.status, database.answer = 200, b'{"results": [{"statement_id": 0}]}'
     answer = ask(port, request_line, db="d", bucket="d", **parameters)
-    assert b"precious" not in b"".join(database.bodies)
+    assert not any(database.bodies)
     assert (answer.status, text in answer.text) == (status, True), answer.text
     assert store.read_consistent().find_database("d")
 
