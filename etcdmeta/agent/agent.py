@@ -148,7 +148,7 @@ class Agent:
     """
 
     _runs_no_queries = False
-    """A subclass sets it if it knows that of its database. See `Liveness`."""
+    """A subclass sets it if it knows that of its database. See `Node.runs_no_queries`."""
 
     def __init__(
         self,

@@ -32,6 +32,7 @@ from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.agent.database_check import DatabaseState
 from etcdmeta.agent.datadir import InterruptionHistory
 from etcdmeta.commands.node import RecordDowntime
+from etcdmeta.commands.query import SetQueryUse
 from etcdmeta.consensus.leased_key import LeasedKey
 from etcdmeta.errors import (
     ConfigurationInvalid,
@@ -136,7 +137,8 @@ class Heartbeat:
         - ``database``: returns the state of the node's database, without waiting. Call `wake` when it changes.
         - ``storage_problems``: the same for the problems of the node's storage.
         - ``disk``: the same for the usage of its disk. Each new result costs a write.
-        - ``metrics_address``, ``database_unchecked``, ``insecure``, ``runs_no_queries``: see `Liveness`.
+        - ``metrics_address``, ``database_unchecked``, ``insecure``: see `Liveness`.
+        - ``runs_no_queries``: see `Node`. The heartbeat records it there while the node is live.
         - ``cluster_clock``: it compares the clocks of the nodes through this heartbeat's record.
         - ``other_etcd``: like ``database``, for the nodes that run the cluster on another etcd.
         - ``load``: returns the node's recent work, at each renewal of the lease. Each new result costs a write.
@@ -345,7 +347,7 @@ class Heartbeat:
         try:
             check_not_removed(self._store.latest(), self._node_id)
             delay = self._maintain() if self._live_since else self._acquire()
-            if self._end_downtime():
+            if self._end_downtime() or self._record_query_use():
                 delay = min(delay, self.key.next_renewal - self._monotonic())
         except (NodeIdentityRefused, StoreClosed):
             raise
@@ -495,6 +497,18 @@ class Heartbeat:
             log.debug("node %d: cannot record yet that it is back: %s", self._node_id, error.message)
         return True
 
+    def _record_query_use(self) -> bool:
+        """Brings `Node.runs_no_queries` up to date. Returns whether etcd was asked."""
+        node = self._store.latest().find_node(self._node_id)
+        if not self._live_since or node is None or node.runs_no_queries == self._runs_no_queries:
+            return False
+        try:
+            command = SetQueryUse(node_id=node.id, runs_no_queries=self._runs_no_queries)
+            self._store.execute(command, timeout=self._ttl / 6)
+        except EtcdMetaError as error:
+            log.debug("node %d: cannot record yet whether it runs continuous queries: %s", node.id, error.message)
+        return True
+
     def _mark_lost(self, reason: str) -> float:
         self.losses += 1
         self._live_since, self._disturbed_at = 0, self._monotonic()
@@ -547,7 +561,6 @@ class Heartbeat:
             metrics_address=self._metrics_address,
             database_unchecked=self._database_unchecked,
             insecure=self._insecure,
-            runs_no_queries=self._runs_no_queries,
             clock_report=clock_report,
             other_etcd=self._other_etcd(),
             load=self._load(),

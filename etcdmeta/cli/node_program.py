@@ -81,7 +81,7 @@ def run_node_program(
     jobs: Iterable[Job] = (),
     runs_no_queries: bool = False,
 ) -> int:
-    """Runs a node with the arguments of this process, and returns the exit code. ``runs_no_queries``: `Liveness`."""
+    """Runs a node with the arguments of this process, and returns the exit code. ``runs_no_queries``: see `Node`."""
     app = single_command()
 
     @subcommand(app, "node", epilog=_EPILOG)

@@ -524,7 +524,8 @@ class Node(Record):
     maintenance period, 0 if there is none. It stays after it has passed, so ask `is_in_maintenance`.
 
     The node's share of the shards is in proportion to its ``weight``. ``agent_weight``: the one in its agent's
-    settings, if they have one.
+    settings, if they have one. ``runs_no_queries``: its database runs no continuous queries, and forwards to no
+    subscriptions. It is False if that is unknown.
     """
 
     id: Id
@@ -542,6 +543,7 @@ class Node(Record):
     maintenance_reason: str = ""
     weight: float = 1.0
     agent_weight: float | None = None
+    runs_no_queries: bool = False
 
     def is_in_maintenance(self, now: int) -> bool:
         """Whether the node may be down at ``now`` (nanoseconds) without a repair or an alert."""
@@ -766,7 +768,6 @@ class Liveness(Record):
     - ``insecure``: the agent runs with ``--insecure``, which waives TLS.
     - ``certificate_end``: when the first of the certificates that the node uses expires. 0 if it has none, or if that
       is unknown. ``certificate_setting``: the setting that names its file, such as ``tls-cert``.
-    - ``runs_no_queries``: its database runs no continuous queries, and forwards to no subscriptions. False if unknown.
     """
 
     node_id: Id
@@ -798,7 +799,6 @@ class Liveness(Record):
     insecure: bool = False
     certificate_end: int = 0
     certificate_setting: str = ""
-    runs_no_queries: bool = False
 
     def has_same_problems(self, other: "Liveness") -> bool:
         """Whether both records say the same about the database and the storage."""

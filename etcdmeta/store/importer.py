@@ -501,7 +501,8 @@ class _ImportedRecords:
         for node in self._source.nodes(include_removed=True):
             if (node_id := self._nodes[node.id]) in self._record.new_nodes:
                 # The node has no agent and no gate in this cluster yet.
-                changes = {"id": node_id, "identity_hash": b"", "reports_liveness": False, "uses_gate": False}
+                unknown = dict.fromkeys(("reports_liveness", "uses_gate", "runs_no_queries"), False)
+                changes = {"id": node_id, "identity_hash": b"", **unknown}
                 yield [*encode_entity(node.model_copy(update=changes))]
         for user in self._source.users():
             user_id = self._users[user.id]

@@ -20,7 +20,7 @@ from etcdmeta.commands.damage import CountStart, ReportDamage
 from etcdmeta.commands.job import PauseJob
 from etcdmeta.commands.leftovers import ReportLeftovers
 from etcdmeta.commands.node_maintenance import StartMaintenance
-from etcdmeta.commands.query import CreateContinuousQuery
+from etcdmeta.commands.query import CreateContinuousQuery, SetQueryUse
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.commands.verification import ReportFinding
 from etcdmeta.consensus.etcd import EtcdStrategy
@@ -504,7 +504,7 @@ def keep_query_on_reference_nodes(scene: Scene) -> None:
     scene.create()
     scene.store.execute(CreateContinuousQuery(database="metrics", name="means", query="SELECT"))
     for node_id in (1, 2, 3):
-        scene.report(node_id, runs_no_queries=True)
+        scene.store.execute(SetQueryUse(node_id=node_id, runs_no_queries=True))
 
 
 def exceed_max_size_twice(scene: Scene) -> None:

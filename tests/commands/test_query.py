@@ -7,7 +7,7 @@ from contextlib import nullcontext
 import pytest
 
 from etcdmeta.commands.database import CreateDatabase
-from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
+from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery, SetQueryUse
 from etcdmeta.commands.subscription import CreateSubscription
 from etcdmeta.errors import (
     DatabaseNotFound,
@@ -20,7 +20,6 @@ from etcdmeta.errors import (
     RecordUnreadable,
     Refused,
 )
-from etcdmeta.model.entities import Liveness
 from etcdmeta.model.states import SubscriptionMode
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Compare, Delete, Put
@@ -53,15 +52,14 @@ def test_a_notice_says_that_a_new_or_existing_query_is_only_stored(cluster: Simu
 )
 @pytest.mark.parametrize(
     ("reports", "is_refused"),
-    [([], False), ([True], True), ([True, True], True), ([True, False], False), ([True, None], False), ([None], False)],
+    [([], False), ([True], True), ([True, True], True), ([True, False], False), ([False], False)],
 )
 def test_refused_only_if_every_node_reports_that_it_runs_none(command, reports, is_refused) -> None:
     cluster = SimulatedCluster()
     node_ids = cluster.add_nodes(len(reports))
     cluster.run(CreateDatabase(name="m"))
     for node_id, report in zip(node_ids, reports, strict=True):
-        if report is not None:
-            cluster.put(keys.liveness(node_id), Liveness(node_id=node_id, instance=1, since=1, runs_no_queries=report))
+        cluster.run(SetQueryUse(node_id=node_id, runs_no_queries=report))
     with pytest.raises(Refused, match="no node of this cluster") if is_refused else nullcontext():
         cluster.run(command)
 

@@ -36,7 +36,7 @@ def test_every_interface_refuses_and_health_names_the_stored_ones(etcd_cluster, 
         store.init_cluster()
         store.query(f"CREATE DATABASE d; {QUERY.format('old')}; {SUBSCRIPTION.format('old')}")
         node.start(*options, "--ttl", "60s", "--metrics", str(lease.ports[0]))
-        store.read_consistent()
+        store.wait_for(lambda now: any(each.runs_no_queries for each in now.nodes()), TIMEOUT)
 
         for statement in (QUERY.format("new"), SUBSCRIPTION.format("new"), QUERY.format("old")):
             with pytest.raises(Refused, match="no node of this cluster"):
@@ -65,6 +65,11 @@ def test_every_interface_refuses_and_health_names_the_stored_ones(etcd_cluster, 
         imported = run("import", str(tmp_path / "export.json"), "--db", "d", "--as", "copy", "--yes")
         assert imported.returncode == 0, imported.stderr
         assert len(list_reasons()) == 2
+
+        node.stop()
+        store.wait_for(lambda now: now.is_live(1) is False, TIMEOUT)
+        with pytest.raises(Refused, match="no node of this cluster"):
+            store.query(QUERY.format("new"))
 
 
 @pytest.mark.parametrize(

@@ -67,7 +67,7 @@ from etcdmeta.commands.plan import (
 )
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.commands.problem import RecordProblem
-from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
+from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery, SetQueryUse
 from etcdmeta.commands.replication import BeginCatchUp, MarkMissedWrites, SetGateUse
 from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore
 from etcdmeta.commands.retarget import RetargetMoves
@@ -228,7 +228,7 @@ def create_base() -> Base:
     full = _create_full_group(cluster)
     confirmation = _drop_unseen(cluster)
     requests = (
-        (confirmation, CreateDatabase(name="dropped")),
+        (confirmation, CreateDatabase(name="dropped"), SetQueryUse(node_id=8, runs_no_queries=True)),
         (RollOverShardGroup(group_id=full),),
         (CreateShardGroup(database="sized", at=NOW + 2 * DAY),),
         (AlterPolicy(database="sized", name="autogen", shard_size=0, max_size=15 * 10**5),),

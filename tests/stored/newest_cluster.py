@@ -24,6 +24,7 @@ from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, Repo
 from etcdmeta.commands.max_size import ExpireBySize
 from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.problem import RecordProblem
+from etcdmeta.commands.query import SetQueryUse
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.commands.shard import FailOwner
 from etcdmeta.commands.sizes import ReportSizes
@@ -72,6 +73,7 @@ def fill_newest_cluster(store):
     store.propose(plan_decommission(store.snapshot(), [3]))
     store.execute(SetGateUse(node_id=1, uses_gate=True))
     _drop_unseen(store)
+    store.execute(SetQueryUse(node_id=1, runs_no_queries=True))
     store.execute(StartMaintenance(node_id=1, duration="1h", reason="new kernel"))
     store.execute(ResumeJob(name="means"))
     store.execute(PauseJob(name="means", reason="it needs too much memory"))
@@ -165,7 +167,6 @@ def _describe_agent(node_id):
         metrics_address="member:9188",
         database_unchecked=True,
         insecure=True,
-        runs_no_queries=True,
         certificate_end=NOW + 365 * DAY,
         certificate_setting="tls-cert",
         clock_report=ClockReport(question=1, answered_revision=1, offset=DAY, is_corrected=True),

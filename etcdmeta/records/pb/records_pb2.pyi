@@ -90,7 +90,7 @@ class NameRef(_message.Message):
     def __init__(self, id: _Optional[int] = ...) -> None: ...
 
 class Node(_message.Message):
-    __slots__ = ("id", "host", "labels", "state", "identity_hash", "reports_liveness", "joined_at", "down_since", "uses_gate", "agent_labels", "copies_failed_at", "maintenance_until", "maintenance_reason", "weight", "agent_weight")
+    __slots__ = ("id", "host", "labels", "state", "identity_hash", "reports_liveness", "joined_at", "down_since", "uses_gate", "agent_labels", "copies_failed_at", "maintenance_until", "maintenance_reason", "weight", "agent_weight", "runs_no_queries")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -120,6 +120,7 @@ class Node(_message.Message):
     MAINTENANCE_REASON_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     AGENT_WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    RUNS_NO_QUERIES_FIELD_NUMBER: _ClassVar[int]
     id: int
     host: str
     labels: _containers.ScalarMap[str, str]
@@ -135,7 +136,8 @@ class Node(_message.Message):
     maintenance_reason: str
     weight: float
     agent_weight: float
-    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: _Optional[bool] = ..., joined_at: _Optional[int] = ..., down_since: _Optional[int] = ..., uses_gate: _Optional[bool] = ..., agent_labels: _Optional[_Mapping[str, str]] = ..., copies_failed_at: _Optional[int] = ..., maintenance_until: _Optional[int] = ..., maintenance_reason: _Optional[str] = ..., weight: _Optional[float] = ..., agent_weight: _Optional[float] = ...) -> None: ...
+    runs_no_queries: bool
+    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: _Optional[bool] = ..., joined_at: _Optional[int] = ..., down_since: _Optional[int] = ..., uses_gate: _Optional[bool] = ..., agent_labels: _Optional[_Mapping[str, str]] = ..., copies_failed_at: _Optional[int] = ..., maintenance_until: _Optional[int] = ..., maintenance_reason: _Optional[str] = ..., weight: _Optional[float] = ..., agent_weight: _Optional[float] = ..., runs_no_queries: _Optional[bool] = ...) -> None: ...
 
 class FileReport(_message.Message):
     __slots__ = ("epoch", "shards", "kept", "released", "is_final", "merge", "merged_shards", "merged_sources", "failed_shards", "failed_sources", "failure", "packed")
@@ -554,7 +556,7 @@ class Grant(_message.Message):
     def __init__(self, privilege: _Optional[str] = ...) -> None: ...
 
 class Liveness(_message.Message):
-    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd", "load", "problems", "reports_jobs", "jobs", "probes", "insecure", "certificate_end", "certificate_setting", "runs_no_queries")
+    __slots__ = ("instance", "since", "version", "host", "generation", "cache_age", "agent_address", "interruptions", "lease_seconds", "clock", "schema_version", "epoch", "database_problem", "database_down_since", "storage_problems", "disk", "metrics_address", "database_unchecked", "clock_report", "other_etcd", "load", "problems", "reports_jobs", "jobs", "probes", "insecure", "certificate_end", "certificate_setting")
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -583,7 +585,6 @@ class Liveness(_message.Message):
     INSECURE_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_END_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_SETTING_FIELD_NUMBER: _ClassVar[int]
-    RUNS_NO_QUERIES_FIELD_NUMBER: _ClassVar[int]
     instance: int
     since: int
     version: str
@@ -612,8 +613,7 @@ class Liveness(_message.Message):
     insecure: bool
     certificate_end: int
     certificate_setting: str
-    runs_no_queries: bool
-    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: _Optional[bool] = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[NodeProblem, _Mapping]]] = ..., reports_jobs: _Optional[bool] = ..., jobs: _Optional[_Iterable[_Union[JobReport, _Mapping]]] = ..., probes: _Optional[_Union[ProbeReport, _Mapping]] = ..., insecure: _Optional[bool] = ..., certificate_end: _Optional[int] = ..., certificate_setting: _Optional[str] = ..., runs_no_queries: _Optional[bool] = ...) -> None: ...
+    def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: _Optional[bool] = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[NodeProblem, _Mapping]]] = ..., reports_jobs: _Optional[bool] = ..., jobs: _Optional[_Iterable[_Union[JobReport, _Mapping]]] = ..., probes: _Optional[_Union[ProbeReport, _Mapping]] = ..., insecure: _Optional[bool] = ..., certificate_end: _Optional[int] = ..., certificate_setting: _Optional[str] = ...) -> None: ...
 
 class ProbeReport(_message.Message):
     __slots__ = ("reached_node_ids",)
