@@ -14,6 +14,7 @@ from time import monotonic, sleep
 from typing import NamedTuple, Self
 
 from etcdmeta.errors import PointsRefused
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.routing import reads_back, unescape_measurement, unescape_tag
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node import DataPoint
@@ -67,8 +68,8 @@ _BYTE_ORDER_MARK = rb"\xef\xbb\xbf"  # files that were joined with `cat` have it
 _BETWEEN_POINTS = re.compile(rb"(?:[ \t\r\n\0]++|%b|%b){1,10000}" % (_COMMENT, _BYTE_ORDER_MARK))
 _POINTS_IN_A_COMMENT = re.compile(rb"#(?>.*? (?:\w++=|CONTEXT-DATABASE:)){2}")
 """A real comment may have one field. It takes a second one, or the heading of a file for ``influx -import``."""
-_CLOSED_STRING = rb"%b(?=,%b=|(?: [ \t]*+[-+.0-9]*+)?%b)" % (_STRING, _NAME, _LINE_END.pattern)
-"""After a quote that was left open, the next one begins another string, so neither a field nor a time follows it."""
+_CLOSED_STRING = rb'%b(?:(?<!=")|(?=,%b=|(?: [ \t]*+[-+.0-9]*+)?%b))' % (_STRING, _NAME, _LINE_END.pattern)
+"""After a quote that was left open, the next one begins a string: an = precedes it, and no field or time follows."""
 _BAD_LINE = re.compile(rb"(?:[^\\ \n]++|\\[\s\S])*+(?:[^=\n]++|=(?:%b)?)*+\n?" % _CLOSED_STRING)
 """It goes on behind a line end that is escaped in its series, or is in a string. That rest must not become a point."""
 _IMPORT_STATEMENT = re.compile(rb"CREATE (?:DATABASE|RETENTION POLICY) ", re.IGNORECASE)
@@ -122,15 +123,17 @@ class BadLines:
 
     def __init__(self) -> None:
         self.count = 0
+        self._continuations = 0
         self._numbers: list[int] = []
         self._cause = "", ""
         self._last_start = -1
 
-    def add(self, body: bytes, start: int, rule: str, remedy: str) -> None:
+    def add(self, body: bytes, start: int, end: int, rule: str, remedy: str) -> None:
         """Counts a line once, although it may be read twice."""
         if start <= self._last_start:
             return
         self.count += 1
+        self._continuations += body.count(b"\n", start, max(start, end - 1))
         self._last_start = start
         if not self._numbers:
             self._cause = rule, remedy
@@ -141,6 +144,8 @@ class BadLines:
         first, *others = self._numbers
         named = ", ".join(map(str, others)) + (", ..." if self.count > len(self._numbers) else "")
         more = f", and {self.count - 1:,} more ({named})" if others else ""
+        if self._continuations:
+            more += f", with {pluralize(self._continuations, 'continuation line')}"
         rule, remedy = self._cause
         return PointsRefused(f"unable to parse line {first}{more}", value=first, rule=rule, remedy=remedy)
 
@@ -179,7 +184,7 @@ class PlainParser:
             self._check_line_ends_exist()
             self._check_for_statement()
         except _BadLine as cause:
-            bad_lines.add(body, self._line_start, *cause.args)
+            bad_lines.add(body, self._line_start, self._line_start, *cause.args)
             raise bad_lines.explain() from None
 
     @property
@@ -200,9 +205,9 @@ class PlainParser:
                 self._skip_line(*cause.args)
 
     def _skip_line(self, rule: str, remedy: str) -> None:
-        self._bad_lines.add(self._body, self._line_start, rule, remedy)
         self._position = self._line_start
         self._take(_BAD_LINE)
+        self._bad_lines.add(self._body, self._line_start, self._position, rule, remedy)
         self._let_other_threads_run()
 
     def _check_encoding(self) -> None:
@@ -284,7 +289,8 @@ class PlainParser:
             )
         return _BadLine(
             f"expected measurement[,tag=value...] field=value[,field=value...] [time] at {self._excerpt()}",
-            "leave out empty tags, and put a backslash before each space, comma and = in a name or tag",
+            "leave out empty tags, put a backslash before each space, comma and = in a name or tag, "
+            "and end none with a backslash",
         )
 
     def _decode_tags(self, pairs: list[tuple[bytes, bytes]]) -> dict[str, str]:
@@ -302,7 +308,10 @@ class PlainParser:
             if not self._body.startswith(b",", self._position):
                 return spans
             self._position += 1
-        raise _BadLine(f"expected field=value at {self._excerpt()}", 'write values like 1.5, 2i, 3u, true or "text"')
+        raise _BadLine(
+            f"expected field=value at {self._excerpt()}",
+            'write values like 1.5, 2i, 3u, true or "text", and end no name with a backslash',
+        )
 
     def _decode_fields(self, start: int, end: int) -> dict[str, str]:
         self._let_other_threads_run()

@@ -151,6 +151,7 @@ def test_each_oddity_between_simple_lines(line, parts, precision):
         # A bad line with a string of several lines, one of which looks like a point.
         *('m s="\udce4\ninside v=1 1\n" 1', 'm C:\\=1,s="\ninside v=1 1\n",v=1', 'm,t= s="\ninside v=1 1\n"'),
         *('m s="\ninside v=1 1\n" 1.5', 'm s="\ninside v=1 1\n",v=NaN', f'm s="\ninside v=1 1\n" {2**63}'),
+        *(f'm s="\ninside v=1 1\nend"{rest}' for rest in (",C:\\=1 1", " 2026-01-01T00:00:00Z", " 1.7e18", ", v=1")),
         pytest.param("m " + "v=1," * MAX_POINT_FIELDS + "w=1e999", id="behind the fields of a first point"),
     ],
 )
@@ -166,6 +167,12 @@ def test_the_error_names_only_the_first_bad_lines():
     assert len(points) == 2400
     assert error.startswith("unable to parse line 1, and 1,199 more (6, 11, 16, 21, 26, 31, 36, 41, 46, ...); expected")
     assert len(error) < 300
+
+
+def test_the_error_counts_the_lines_that_go_with_a_bad_one():
+    points, error = compare("disk,path=C:\\\nlost v=1 1\nstored v=1 1\n")
+    assert [point["series"] for point in points] == ["stored"]
+    assert error.startswith("unable to parse line 1, with 1 continuation line;")
 
 
 def test_a_body_of_only_bad_lines_is_read_in_steps():
