@@ -176,9 +176,9 @@ def test_a_store_follows_again(user, operator, monkeypatch):
 def test_the_screens_name_the_cause(user, operator, tmp_path, has_other_user):
     """With another user, the second agent stays live, and the first one gets current data from it."""
 
-    def make_agent(name, **login):
+    def make_agent(name, ttl=2, **login):
         options = {"endpoints": user.etcd.endpoints, "cluster": user.name, "timeout": TIMEOUT, "insecure": True}
-        return Agent(AgentConfig(tmp_path / name, f"{name}:1", "127.0.0.1:0", ttl=2, services=(), **options, **login))
+        return Agent(AgentConfig(tmp_path / name, f"{name}:1", "127.0.0.1:0", ttl=ttl, services=(), **options, **login))
 
     def show(command):
         return " ".join(shell.run(f"etcdmeta {command}").split())
@@ -186,7 +186,7 @@ def test_the_screens_name_the_cause(user, operator, tmp_path, has_other_user):
     location = {"ETCDMETA_ENDPOINTS": user.etcd.endpoints[0], "ETCDMETA_CLUSTER": user.name, "HOME": str(tmp_path)}
     shell = CommandLine({"ETCDCTL_USER": f"root:{ROOT}", **location})
     login = {"user": user.name, "password": OLD}
-    other_login = {"user": "root", "password": ROOT} if has_other_user else login
+    other_login = {"user": "root", "password": ROOT, "ttl": TIMEOUT} if has_other_user else login
     with make_agent("a", **login) as agent, make_agent("b", **other_login):
         operator.create_database("metrics")
         show("group create metrics.autogen --at now")

@@ -82,9 +82,9 @@ class Machine:
         """A command that runs the node's, such as one that gives it a disk of its own."""
 
     def run(self, block: str) -> str:
-        """Runs commands of the guide on this machine, except those that need systemd. Returns their output."""
+        """Runs commands of the guide on this machine, except those for systemd and its user. Returns their output."""
         replacements = {
-            r"(?m)^systemctl.*": "",
+            r"(?m)^(systemctl|id etcdmeta).*| -o etcdmeta\b": "",
             "/etc/etcdmeta|/etc/systemd/system|/run/credentials/etcdmeta-agent.service|%d": str(self.etc),
             "(%S|/var/lib)(?=/etcdmeta)": str(self.etc / "state"),
             "/var/backups/etcdmeta": str(self.etc / "backups"),
@@ -109,6 +109,7 @@ class Machine:
         """The steps up to the bare agent. Its node is down until something answers at ``database_port``."""
         self.install_certificate()
         self.run(find_block("agent.toml <<"))
+        (self.etc / "agent.env").touch()  # It is optional for the unit, and tests add variables to it.
 
     def install_node(self) -> None:
         """The step from the bare agent to the reference node."""
