@@ -306,7 +306,8 @@ def undo(session: CliSession, plan: PlanId, options: PlanOptions, force: WaitFor
     """Create a plan that moves the shards of another plan back.
 
     That plan must have ended. Its nodes return to the state that they had before it. Shards that cannot move back,
-    because they were moved again or their node was removed, are listed.
+    because they were moved again or their node was removed, are listed. A plan can be undone only once, but that does
+    not count if none of them can move back.
     """
     snapshot = read_current_snapshot(session)
     record = snapshot.plan(plan)

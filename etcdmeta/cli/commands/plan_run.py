@@ -185,7 +185,8 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
     transaction as well.
     """
     store, output, plan, dry_run = session.store(), session.output, None, None
-    is_empty = not (draft.moves or draft.subjects or draft.undoes)
+    # A plan can be undone only once, so an undo that can move none of its shards must not count.
+    is_empty = not (draft.moves or draft.subjects or (draft.undoes and not draft.left_out))
     if session.dry_run and not is_empty:
         command = proposal_command(draft, store.actor, reason=options.reason, limits=options.limits)
         dry_run = make_item(command, store.plan(command, timeout=session.remaining_seconds()))

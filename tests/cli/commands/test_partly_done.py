@@ -70,5 +70,13 @@ def test_a_shard_that_cannot_be_moved_is_no_success(cluster, prepare, line):
     assert cluster.cli(*line.split(), "--yes", "--dry-run").code == 0
     result = cluster.cli(*line.split(), "--yes")
     assert result.code == 8, result.out + result.err
-    assert "cannot be moved" in result.out + result.messages or "still owns" in result.messages
+    is_said = "cannot be moved" in result.out + result.messages or "still owns" in result.messages
+    assert is_said or result.items[0]["leftOut"]
     assert "json" not in line or result.items
+
+
+@pytest.mark.long
+def test_an_undo_that_can_move_nothing_is_not_used_up(cluster):
+    drain_and_remove(cluster)
+    assert cluster.cli("plan", "undo", "1", "--apply", "--yes").code == 8
+    assert cluster.store.read_consistent().plan(1).state == "done"
