@@ -46,3 +46,5 @@ def write_stdout(output: Output, content: bytes) -> None:
             "cannot write standard output: its reader has left before the end",
             remedy="check the next command of the pipe, and discard what it has stored",
         ) from None
+    except OSError as error:
+        raise InvalidInput(f"cannot write standard output: {error.strerror}", remedy="discard what it has") from None
