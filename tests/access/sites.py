@@ -90,8 +90,11 @@ class _OpenDatabase(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        body = b'{"results": [{"series": [{"name": "would_delete"}]}]}'
-        self.send_response(200)
+        is_invalid = "dry_run=invalid" in self.path
+        body = b'{"error": "invalid value for dry_run"}' if is_invalid else b'{"results": []}'
+        self.send_response(400 if is_invalid else 200)
+        if is_invalid:
+            self.send_header("X-Reason", "INVALID_INPUT")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         if self.command != "HEAD":
