@@ -11,6 +11,7 @@ from etcdmeta.admin.hints import names_cluster
 from etcdmeta.admin.operator import OnProgress, Operator
 from etcdmeta.admin.plans import PlanRun, require_drained
 from etcdmeta.admin.prepared import PreparedChange
+from etcdmeta.commands.drops import warn_of_unconfirmed_drops
 from etcdmeta.commands.hold import require_not_held
 from etcdmeta.commands.node import DrainNode, UndrainNode
 from etcdmeta.commands.plan import AbortPlan
@@ -75,13 +76,14 @@ class NodeChange:
     def review(self) -> tuple[str, list[str]]:
         """Return a sentence about what will happen, and warnings, such as which data is lost."""
         plan = self.draft or self.plan
+        of_drops = warn_of_unconfirmed_drops(self.snapshot, self.node_ids[0]) if self.removes else []
         if plan is None:
-            warnings = _describe_forced_removal(self.snapshot, self.node_ids[0], self.allow_last)
+            warnings = of_drops + _describe_forced_removal(self.snapshot, self.node_ids[0], self.allow_last)
             return self.question, warnings + describe_removed_files(self.snapshot, self.node_ids)
         text, warnings = review_plan(self.snapshot, plan, self.question)
         if self.draft is not None and self.draft.left_out:
             warnings.append(describe_left_out(self.draft.left_out))
-        return text, warnings
+        return text, of_drops + warnings
 
     @names_cluster
     def run(

@@ -105,11 +105,15 @@ class ReservedIds:
 
 @dataclass(frozen=True, slots=True)
 class CommandContext:
-    """Everything that `Command.prepare` may use. ``now`` is in nanoseconds since 1970."""
+    """Everything that `Command.prepare` may use. ``now`` is in nanoseconds since 1970.
+
+    ``conflicts``: how often another writer was faster than this command.
+    """
 
     snapshot: Snapshot
     now: int
     ids: ReservedIds = field(default_factory=ReservedIds)
+    conflicts: int = 0
 
 
 class Command(BaseModel):

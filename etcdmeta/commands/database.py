@@ -144,7 +144,7 @@ class DropDatabase(Command):
     This takes three delete operations, however large the database is. Its id is not used again. Commands that write
     below a database compare that the database exists, so nothing can be added to it afterwards.
 
-    Compares: ``mod(name/db/E)``, ``create(db/D/info)``, and that nothing below ``db/D/rp/`` has changed.
+    Compares: ``mod(name/db/E)``, ``create(db/D/info)``, and that nothing below ``db/D/rp/`` or no node has changed.
     Writes: deletes ``name/db/E`` and the ranges ``db/D/`` and ``progress/D/``; ``drop/P`` if an owner has a gate.
     Result: ``database_id``.
     Errors: `DatabaseNotFound`, `RecordUnreadable`.
@@ -165,5 +165,5 @@ class DropDatabase(Command):
         builder.delete(name_key)
         builder.delete_range(*keys.database_range(database.id))
         builder.delete_range(*keys.progress_range(database.id))
-        record_drop(builder, context.snapshot, database)
+        record_drop(builder, context, database)
         return builder.build(f"dropped database {self.name!r} with all its contents", {"database_id": database.id})

@@ -17,7 +17,7 @@ from etcdmeta.commands.base import (
 from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.errors import DropNotSeen
 from etcdmeta.model.drop_records import Drop
-from etcdmeta.model.drops import choose_owners, find_seen_drops, list_awaited, list_drops
+from etcdmeta.model.drops import choose_all_gates, choose_owners, find_seen_drops, list_awaited, list_drops
 from etcdmeta.model.names import format_policy, name_nodes, quote_name
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.records import keys
@@ -25,25 +25,33 @@ from etcdmeta.records.codec import encode_record
 
 _FIRST_SCHEMA_WITH_DROPS: Final = 2
 _MAX_DELETED_AT_ONCE: Final = 20
+_MAX_CONFLICTS: Final = 2
+"""After so many, a drop awaits all gates instead of the owners. A backfill or a plan could hold it up for ever."""
 
 
 def record_drop(
-    builder: TransactionBuilder, snapshot: Snapshot, database: DatabaseView, policy: PolicyView | None = None
+    builder: TransactionBuilder, context: CommandContext, database: DatabaseView, policy: PolicyView | None = None
 ) -> None:
     """Adds the record of a drop to its transaction, if a node must see it. Without ``policy``, it is the database's."""
+    snapshot = context.snapshot
     if snapshot.cluster is None or snapshot.cluster.schema_version < _FIRST_SCHEMA_WITH_DROPS:
         return
-    dropped = keys.policies_range(database.id) if policy is None else keys.policy_range(database.id, policy.id)
-    builder.require_unchanged_range(*dropped, snapshot.revision)
     policies = list(database.policies()) if policy is None else [policy]
-    if owners := choose_owners(snapshot, policies):
+    owners = choose_all_gates(snapshot)
+    if owners and (context.conflicts < _MAX_CONFLICTS or not policies):
+        dropped = keys.policies_range(database.id) if policy is None else keys.policy_range(database.id, policy.id)
+        builder.require_unchanged_range(*dropped, snapshot.revision)
+        owners = choose_owners(snapshot, policies)
+    else:
+        builder.require_unchanged_range(*keys.NODES_RANGE, snapshot.revision)
+    if owners:
         name, was_default = ("", False) if policy is None else (policy.name, policy.is_default)
         drop = Drop(id=policies[0].id, database=database.name, policy=name, was_default=was_default, owners=owners)
         builder.put(keys.drop(drop.id), encode_record(drop))
 
 
-def claim_database_name(builder: TransactionBuilder, snapshot: Snapshot, name: str, *, force: bool | None) -> list[str]:
-    """Raises `DropNotSeen`. Returns the notices of ``force``, which is None for a command that cannot be forced."""
+def claim_database_name(builder: TransactionBuilder, snapshot: Snapshot, name: str, *, force: bool) -> list[str]:
+    """Raises `DropNotSeen`. Returns the notices of ``force``."""
     return _claim(builder, snapshot, lambda drop: drop.database == name, force=force)
 
 
@@ -59,7 +67,7 @@ def claim_policy_name(
 
 
 def _claim(
-    builder: TransactionBuilder, snapshot: Snapshot, has_name: Callable[[Drop], bool], *, force: bool | None
+    builder: TransactionBuilder, snapshot: Snapshot, has_name: Callable[[Drop], bool], *, force: bool
 ) -> list[str]:
     if not force:
         require_readable_range(snapshot, *keys.DROPS_RANGE, "cannot check whether the name was dropped")
@@ -69,10 +77,18 @@ def _claim(
     notices = []
     for drop, awaited in islice(unseen, _MAX_DELETED_AT_ONCE):
         if not force:
-            raise _explain(snapshot, drop, awaited, can_force=force is not None)
+            raise _explain(snapshot, drop, awaited)
         builder.delete(keys.drop(drop.id))
         notices.append(f"{_describe(drop, awaited)}, and can still acknowledge points that are lost")
     return notices
+
+
+def warn_of_unconfirmed_drops(snapshot: Snapshot, node_id: int) -> list[str]:
+    """For the removal of a node, after which no name waits for it."""
+    for drop in list_drops(snapshot):
+        if any(node_id in owners for owners in list_awaited(snapshot, drop)):
+            return [f"{_describe(drop, [[node_id]])}: if it runs, stop it first, or it can acknowledge lost points"]
+    return []
 
 
 def _describe(drop: Drop, awaited: Sequence[Sequence[int]]) -> str:
@@ -80,14 +96,15 @@ def _describe(drop: Drop, awaited: Sequence[Sequence[int]]) -> str:
     what = f"database {quote_name(drop.database)}"
     if drop.policy:
         what = f"{'default ' * drop.was_default}policy {format_policy(drop.database, drop.policy)}"
-    return f"{name_nodes(node_ids)} {'have' if len(node_ids) > 1 else 'has'} not seen the drop of {what}"
+    return f"{name_nodes(node_ids)} {'have' if len(node_ids) > 1 else 'has'} not confirmed the drop of {what}"
 
 
-def _explain(snapshot: Snapshot, drop: Drop, awaited: Sequence[Sequence[int]], *, can_force: bool) -> DropNotSeen:
+def _explain(snapshot: Snapshot, drop: Drop, awaited: Sequence[Sequence[int]]) -> DropNotSeen:
     is_committed = drop.create_revision <= snapshot.revision
-    remedy = "try again when the node follows etcd (`etcdmeta node list`), or remove it if it is gone for good"
-    if can_force:
-        remedy += "; if you are sure that it takes no writes, add --force (force=True in a program)"
+    remedy = (
+        f"try again when the node reaches etcd; if it is gone for good, `etcdmeta node remove {awaited[0][0]}`; if you "
+        "are sure that it takes no writes, the commands db and rp have --force, and their methods have force=True"
+    )
     error = DropNotSeen(
         _describe(drop, awaited),
         value=drop.policy or drop.database,

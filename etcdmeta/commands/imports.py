@@ -219,7 +219,7 @@ class PublishImport(Command):
             _check_name_free(snapshot, key)
             kind, ids = keys.parse_key(key)
             if kind is RecordKind.DATABASE_NAME:
-                claim_database_name(builder, snapshot, str(ids[0]), force=None)
+                claim_database_name(builder, snapshot, str(ids[0]), force=False)
             builder.require_absent(key).put(key, value)
             published += kind in {RecordKind.NODE, RecordKind.USER, RecordKind.DATABASE}
         for key, value in self.secrets:

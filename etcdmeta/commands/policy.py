@@ -365,7 +365,7 @@ class DropPolicy(Command):
     The default policy can be dropped, too. The database then has no default policy.
 
     Compares: ``mod(name/E)``, ``create(rp/P/info)``, ``mod(db/D/info)``, which says which policy is the default, and
-    that nothing below ``rp/P/`` has changed.
+    that nothing below ``rp/P/`` or no node has changed.
     Writes: deletes ``name/E`` and the ranges ``rp/P/`` and ``progress/D/P/``; for the default policy also writes
     ``db/D/info``; ``drop/P`` if an owner has a gate.
     Result: ``database_id``, ``policy_id``.
@@ -389,7 +389,7 @@ class DropPolicy(Command):
         builder.delete(keys.policy_name(database.id, self.name))
         builder.delete_range(*keys.policy_range(database.id, policy.id))
         builder.delete_range(*keys.progress_range(database.id, policy.id))
-        record_drop(builder, context.snapshot, database, policy)
+        record_drop(builder, context, database, policy)
         notices = []
         if policy.is_default:
             notices = _remove_default(builder, database)

@@ -40,6 +40,11 @@ def choose_owners(snapshot: Snapshot, policies: Iterable[PolicyView]) -> tuple[i
     return tuple(node_id for owners in sorted(sets) for node_id in (*owners, 0))
 
 
+def choose_all_gates(snapshot: Snapshot) -> tuple[int, ...]:
+    """Returns `Drop.owners` that are right whoever owns the shards."""
+    return tuple(node_id for node in snapshot.nodes() if node.uses_gate for node_id in (node.id, 0))
+
+
 def list_awaited(snapshot: Snapshot, drop: Drop) -> list[list[int]]:
     """Returns the sets of owners of which none has seen the drop, without the nodes that have no gate any more."""
     node_ids = set(drop.owners)

@@ -36,6 +36,7 @@ class DropConfirmation:
         self._threads = Threads("drops", 1)
         self._closed = threading.Event()
         self._drops: object = None
+        self._node: object = None
         self._unsubscribe = store.internal.tap(self._notice)
 
     def close(self) -> None:
@@ -44,10 +45,11 @@ class DropConfirmation:
         self._threads.close()
 
     def _notice(self, publication: Publication) -> None:
-        drops = publication.snapshot.tables.drops
-        if drops and drops is not self._drops:
+        tables = publication.snapshot.tables
+        drops, node = tables.drops, tables.nodes.get(self._node_id)
+        if drops and (drops is not self._drops or node != self._node):
             self._threads.submit(self._store.internal.supervisor.run, _NAME, self._confirm, self._closed.wait)
-        self._drops = drops
+        self._drops, self._node = drops, node
 
     def _confirm(self) -> None:
         problem = ""

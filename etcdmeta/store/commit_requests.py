@@ -171,7 +171,7 @@ def prepare_request(request: CommitRequest, snapshot: Snapshot, now: int) -> Pre
     check_cluster_record(request, snapshot)  # first, so that no ids are reserved for a request that is refused
     commands = [operation.command for operation in request.operations]
     try:
-        transactions = prepare_commands(snapshot, commands, now, ReservedIds(request.ids))
+        transactions = prepare_commands(snapshot, commands, now, ReservedIds(request.ids), request.conflicts)
     except IdsNotReserved as missing:
         # Most commands ask for all their ids at once. One that creates several groups asks for those of each.
         if len(commands) == 1 and not request.ids:
@@ -196,12 +196,12 @@ def _count_needed_ids(snapshot: Snapshot, commands: Sequence[Command], now: int)
 
 
 def prepare_commands(
-    snapshot: Snapshot, commands: Sequence[Command], now: int, ids: ReservedIds
+    snapshot: Snapshot, commands: Sequence[Command], now: int, ids: ReservedIds, conflicts: int = 0
 ) -> list[PreparedTransaction]:
     """Prepare each command on the snapshot that the commands before it would leave."""
     transactions: list[PreparedTransaction] = []
     for command in commands:
-        transactions.append(command.prepare(CommandContext(snapshot, now, ids)))
+        transactions.append(command.prepare(CommandContext(snapshot, now, ids, conflicts)))
         if len(transactions) < len(commands):
             snapshot = apply_writes(snapshot, transactions[-1].writes)
     return transactions

@@ -101,7 +101,7 @@ def test_nothing_takes_the_place_of_a_dropped_policy(cluster, command, needs_nam
     must_wait = needs_name or (needs_default and was_default)
     assert is_refused(cluster, command) == must_wait
     forced = cluster.prepare(command.model_copy(update={"force": True}))
-    assert any("n1 has not seen" in notice for notice in forced.notices) == must_wait
+    assert any("n1 has not confirmed" in notice for notice in forced.notices) == must_wait
     confirm(cluster, 1)
     cluster.run(command)
 

@@ -280,7 +280,7 @@ def test_drop_compares_and_writes(cluster: SimulatedCluster, name: str) -> None:
         Compare.mod_revision(keys.policy_name(d, name), policy.name_revision),
         Compare.create_revision(keys.policy_info(d, policy.id), policy.create_revision),
         Compare.mod_revision(info, policy.database.mod_revision),
-        Compare.unchanged_range(*keys.policy_range(d, policy.id), cluster.snapshot.revision - 1),
+        Compare.unchanged_range(*keys.NODES_RANGE, cluster.snapshot.revision - 1),
     }
     assert {
         Delete(keys.policy_name(d, name)),

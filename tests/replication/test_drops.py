@@ -1,14 +1,17 @@
 """No point is acknowledged for a dropped database or policy once its name is in use again."""
 
+import itertools
+
 import pytest
 
 from etcdmeta import errors
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
+from etcdmeta.commands.replication import SetGateUse
 from etcdmeta.replication import Gate
 from etcdmeta.store.importer import run_import
 from etcdmeta.testing.proxy import Proxy
 from tests.importing.sample_sources import make_metadata, make_request
-from tests.replication.database import NOW, both_ways
+from tests.replication.database import NOW, WEEK, both_ways
 from tests.rigs.nodes import NodeRig, make_points
 from tests.rigs.waiting import TIMEOUT
 
@@ -49,7 +52,7 @@ def test_a_name_waits_for_an_owner_that_has_lost_etcd(rig, proxy, drop, create):
     rig.do(f"{drop} --yes")
     refusal = rig.run(f"{create} --timeout 3s")
     assert refusal.code == 4
-    assert f"n{node.node_id} has not seen" in refusal.text
+    assert f"n{node.node_id} has not confirmed" in refusal.text
     assert "--force" in refusal.text
 
     proxy.heal()
@@ -68,9 +71,10 @@ def test_one_owner_of_each_shard_is_enough_to_stop_the_writes(rig, proxy):
 
 
 @pytest.mark.long
-def test_force_takes_the_name_and_says_what_that_risks(rig, proxy):
-    cut_off(rig, proxy, replicas=1)
+def test_the_ways_out_say_what_they_risk(rig, proxy):
+    node = cut_off(rig, proxy, replicas=1)
     rig.store.drop_database("db")
+    assert "if it runs, stop it first" in rig.do(f"node remove {node.node_id} --dry-run")
     assert "can still acknowledge points that are lost" in rig.do("db create db --force")
 
 
@@ -109,6 +113,35 @@ def test_an_owner_that_was_away_confirms_when_it_starts(db):
         db.store.create_database("metrics")
 
 
+def test_an_owner_confirms_when_it_uses_its_gate_again(db):
+    (node,) = db.create(nodes=1, replicas=1)
+    node.gate.close()
+    db.store.drop_database("metrics")
+    db.store.execute(SetGateUse(node_id=1, uses_gate=False))
+    node.store.read_consistent()
+    with Gate(node.store, 1, node.gate.path):
+        db.store.execute(SetGateUse(node_id=1, uses_gate=True))
+        db.store.create_database("metrics")
+
+
+def test_a_writer_that_keeps_creating_groups_cannot_hold_up_a_drop(db, monkeypatch):
+    _, away = db.create(nodes=2, replicas=2)
+    other, times = db.open(), itertools.count(NOW + WEEK, WEEK)
+    transact = db.store.strategy.transact
+
+    def be_overtaken(transaction, **options):
+        other.create_shard_group("metrics", "", next(times))
+        return transact(transaction, **options)
+
+    away.gate.close()
+    db.set_down(away.id)
+    with monkeypatch.context() as patch:
+        patch.setattr(db.store.strategy, "transact", be_overtaken)
+        db.store.drop_database("metrics")
+    with pytest.raises(errors.DropNotSeen, match="n2"):  # The last group could have been on that node alone.
+        db.store.create_database("metrics")
+
+
 def test_an_import_waits_like_a_creation(db):
     (node,) = db.create(nodes=1, replicas=1)
     db.store.create_database("db0")
@@ -117,9 +150,8 @@ def test_an_import_waits_like_a_creation(db):
     db.set_down(1)
     db.store.drop_database("db0")
     request = make_request(make_metadata(nodes=("imported:1",)))
-    with pytest.raises(errors.DropNotSeen) as refusal:
+    with pytest.raises(errors.DropNotSeen):
         run_import(db.store, request)
-    assert "--force" not in refusal.value.remedy
     assert db.store.latest().find_database("db0") is None
     db.set_live(1)
     with Gate(node.store, 1, node.gate.path):

@@ -5,18 +5,19 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable, Collection, Iterable, Mapping
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from typing import NamedTuple
 
 from etcdmeta.copies.copying import CopyJob, ShardTransfer
 from etcdmeta.copies.sharing import OnProgress, ShareJob, ShareResult
-from etcdmeta.errors import Refused, WaitTimedOut
+from etcdmeta.errors import Refused, StoreClosed
 from etcdmeta.replication.drop_confirmation import NO_SHARD
 from etcdmeta.replication.tickets import Destination, Ticket, require_trusted
 from etcdmeta.rpc.pb import node_pb2 as pb
 from etcdmeta.store import MetaStore
 
 _MAX_ERROR_LENGTH = 500
+_CHECK_SECONDS = 0.25
 
 
 class ShareProgress:
@@ -88,11 +89,12 @@ class RemoteTransfer(ShardTransfer):
         await self._run(self._make_drop(shard_id))
 
     def raise_floor(self) -> None:
-        """For `DropConfirmation`. Blocks."""
-        try:
-            _check(self._open(self._make_drop(NO_SHARD)).result.result(self._store.internal.choose_timeout(None)))
-        except TimeoutError:
-            raise WaitTimedOut("the database has not finished a task that only raises its floor") from None
+        """For `DropConfirmation`. Blocks until the task or its stream has ended."""
+        result = self._open(self._make_drop(NO_SHARD)).result
+        while not wait([result], _CHECK_SECONDS).done:
+            if not self.is_connected:
+                raise StoreClosed("the stream of tasks has ended")
+        _check(result.result())
 
     async def shards(self) -> Collection[int]:
         return list((await self._run(pb.Task(list_shards=pb.Task.ListShards()))).shard_ids)
