@@ -136,10 +136,17 @@ class Collector:
     # --- Requests that must be refused
 
     def write_broken_line(self, moment):
-        """None of its points may be stored, and its value for the shared key must not displace that of the others."""
-        lines = [*self._make_points(), _make_shared_point(moment, value=2), self._dice.choice(_BROKEN_LINES)]
+        """A partial write that names only the broken line acknowledges the others."""
+        points = [*self._make_points(), _make_shared_point(moment, value=1)]
+        lines = [*points, self._dice.choice(_BROKEN_LINES)]
+        self._log.allow(points)
         answer = self.connection.write("\n".join(lines))
-        if answer.status == HTTPStatus.BAD_REQUEST and re.search(rf"\bline {len(lines)}\b", answer.text):
+        if (
+            answer.status == HTTPStatus.BAD_REQUEST
+            and f"partial write: unable to parse line {len(lines)};" in answer.text
+        ):
+            if "not acknowledged" not in answer.text:
+                self._expect(points)
             self.figures["invalid small writes"] += 1
         elif _may_be_repeated(answer):
             self._count_failure(answer)

@@ -71,11 +71,13 @@ def test_each_kind_of_small_write_is_checked(cluster, tmp_path):
     assert checker.findings + collectors.find_idle(since=1) == []
     assert (collectors.figures["small writes"], collectors.figures["invalid small writes"]) == (8 * 4, 8 * 2)
 
-    # A node that takes the valid lines of a broken request makes two findings.
+    # A node must neither be silent about a broken line, nor leave out a valid one beside it.
     with closing(collector.connection) as connection:
         write = connection.write
         connection.write = lambda lines: write(lines.rpartition("\n")[0])
         collector.write_broken_line(time.time_ns())
+        connection.write = lambda lines: write(f"#{lines}")
+        collector.write_broken_line(time.time_ns())
     assert "has a mistake in line" in checker.findings.pop()
     checker.check_read(NodeClient(nodes[0]), timeout=60)
-    assert "points that nobody sent" in checker.findings.pop()
+    assert "lacks 1 " in checker.findings.pop()
