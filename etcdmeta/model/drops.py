@@ -8,6 +8,7 @@ from itertools import groupby
 from typing import Final
 
 from etcdmeta.model.drop_records import Drop, SeenDrops
+from etcdmeta.model.shard_index import nodes_of
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import NodeState
 
@@ -31,9 +32,12 @@ def choose_owners(snapshot: Snapshot, policies: Iterable[PolicyView]) -> tuple[i
         pattern: (row, shard_id) for row in rows for shard_id, pattern in snapshot.decoder.group_patterns(row[0]).shards
     }
     has_gate, sets = cache(partial(_has_gate, snapshot)), set[tuple[int, ...]]()
-    for row, shard_id in examples.values():
-        (shard,) = snapshot.decoder.part_of_group(row, [shard_id]).shards
-        if owners := sorted(owner.node_id for owner in shard.serving_owners() if has_gate(owner.node_id)):
+    for pattern, (row, shard_id) in examples.items():
+        serving = nodes_of(pattern)
+        if tuple(serving) != pattern:  # Not all owners are simply active.
+            (shard,) = snapshot.decoder.part_of_group(row, [shard_id]).shards
+            serving = [owner.node_id for owner in shard.serving_owners()]
+        if owners := sorted(filter(has_gate, serving)):
             sets.add(tuple(owners))
     if len(sets) > MAX_OWNER_SETS:
         sets = {(min(owners, key=lambda node_id: snapshot.is_live(node_id) is False),) for owners in sets}
