@@ -96,7 +96,7 @@ def combine_failures(
         waiting = Unavailable(message, value=errors[-1].value, remedy=remedy)
         return next((error for error in errors if error.rule == MAJORITY_RULE), waiting)
     if len(errors) == 1:
-        if silence_of(errors[0]) is Silence.TIMED_OUT:
+        if silence_of(errors[0]) is Silence.TIMED_OUT or (type(errors[0]) is Unavailable and not errors[0].remedy):
             errors[0].remedy = remedy
         return errors[0]
     if refusal := next((error for error in errors if error.rule == ONE_ETCD_RULE), None):

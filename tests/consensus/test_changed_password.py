@@ -13,6 +13,7 @@ from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.consensus.etcd import password as password_module
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.embedded import Cluster
+from etcdmeta.records import keys
 from etcdmeta.store.metastore import open_strategy
 from tests.agent.certs import replace
 from tests.consensus.test_etcd_access import count_sign_ins
@@ -61,6 +62,13 @@ def operator(etcd, user):
     with MetaStore.open(etcd.endpoints, cluster=user.name, user="root", password=ROOT, timeout=TIMEOUT) as store:
         store.init_cluster()
         yield store
+
+
+def end_lease(operator, node_id):
+    """etcd 3.4 renews leases without a sign-in, so a refused node stays live until it needs a new one."""
+    deadline = monotonic() + TIMEOUT
+    for kv in operator.strategy.read(operator.keyspace.absolute(keys.liveness(node_id)), deadline=deadline).kvs:
+        operator.strategy.revoke_lease(kv.lease, deadline=deadline)
 
 
 def read(strategy):
@@ -191,6 +199,8 @@ def test_the_screens_name_the_cause(user, operator, tmp_path, has_other_user):
         operator.create_database("metrics")
         show("group create metrics.autogen --at now")
         user.change()
+        for node_id in (1,) if has_other_user else (1, 2):
+            end_lease(operator, node_id)
         wait_until(lambda: not operator.snapshot().is_live(1) and operator.snapshot().is_live(2) == has_other_user)
         wait_until(lambda: "refused the password" in show(f"agent status {agent.address} -o wide"))
         wait_until(lambda: "refused the password" in (agent.health.details()["livenessProblem"] or ""))
@@ -228,6 +238,7 @@ def test_a_program_recovers(user, operator, tmp_path, program):
         if program == "watch":
             user.etcd.restart(0)
         else:
+            end_lease(operator, 1)
             wait_until(lambda: not works())
         wait_until(lambda: f"refused the password of user '{user.name}'" in node.output(), node.output)
         seen = len(node.output())

@@ -17,6 +17,7 @@ ERRORS = {
     "frozen": lambda name: errors.Unavailable(f"{name} does not answer", remedy="check its process"),
     "waiting": lambda name: timed_out(f"{name} did not answer in time", name),
     "leaderless": no_leader,
+    "interrupted": lambda name: errors.Unavailable(f"{name}: leader changed"),
 }
 
 
@@ -27,6 +28,7 @@ ERRORS = {
         ("dead dead dead", QUESTION),
         ("waiting", "try again"),
         ("leaderless", "try again"),
+        ("interrupted", "try again"),
         ("dead waiting waiting", "try again"),
         ("waiting frozen waiting", "try again"),
         ("leaderless waiting dead", "try again"),
