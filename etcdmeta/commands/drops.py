@@ -38,13 +38,15 @@ def record_drop(
         return
     policies = list(database.policies()) if policy is None else [policy]
     owners = choose_all_gates(snapshot)
-    if owners and (context.conflicts < _MAX_CONFLICTS or not policies):
+    if snapshot.unreadable:
+        pass  # Such a record may hide any owner, and a compare that covers it would refuse the drop.
+    elif owners and context.conflicts < _MAX_CONFLICTS:
         dropped = keys.policies_range(database.id) if policy is None else keys.policy_range(database.id, policy.id)
         builder.require_unchanged_range(*dropped, snapshot.revision)
         owners = choose_owners(snapshot, policies)
     else:
         builder.require_unchanged_range(*keys.NODES_RANGE, snapshot.revision)
-    if owners:
+    if owners and policies:
         name, was_default = ("", False) if policy is None else (policy.name, policy.is_default)
         drop = Drop(id=policies[0].id, database=database.name, policy=name, was_default=was_default, owners=owners)
         builder.put(keys.drop(drop.id), encode_record(drop))

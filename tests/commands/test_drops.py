@@ -173,6 +173,15 @@ def test_nodes_of_the_previous_release_are_not_awaited(cluster):
     cluster.run(CREATE)
 
 
+@pytest.mark.parametrize("key", [keys.group(1, 1, 0, 9), keys.node(9)])
+def test_an_unreadable_record_stops_no_drop_and_may_hide_any_owner(cluster, key):
+    cluster.write([Put(key, b"\xff")])
+    assert not any(compare.covers(key) for compare in cluster.prepare(DROP).compares)
+    cluster.run(DROP)
+    (drop,) = drops.list_drops(cluster.snapshot)
+    assert drops.list_awaited(cluster.snapshot, drop) == [[1], [2], [3]]
+
+
 def test_an_unreadable_drop_may_have_any_name(cluster):
     cluster.write([Put(keys.drop(9), b"\xff")])
     with pytest.raises(RecordUnreadable):
