@@ -104,6 +104,8 @@ class RetentionPolicy(Record):
     The copies of its shards prefer the nodes that have all labels of the ``node_selector``. If it is empty, all do.
     A group is *old* when its effective end is ``move_after`` ago. Then ``move_to`` replaces the node selector, and the
     service ``tiering`` moves its copies. 0, or an empty selector, means off.
+
+    ``auto_replicas``: see `has_auto_replicas`.
     """
 
     id: Id
@@ -118,6 +120,15 @@ class RetentionPolicy(Record):
     node_selector: _Selector = NodeSelector()
     move_after: Duration = Duration(0)
     move_to: _Selector = NodeSelector()
+    auto_replicas: int = 0
+
+    @property
+    def has_auto_replicas(self) -> bool:
+        """Whether nobody has chosen ``replicas``, so that it follows the number of nodes.
+
+        The flag repeats the number. So it also ends when a program that does not know it changes ``replicas``.
+        """
+        return self.auto_replicas == self.replicas
 
     @property
     def has_short_groups(self) -> bool:
@@ -721,9 +732,11 @@ class ProbeReport(FrozenModel):
     """A node's part in finding unreachable nodes. Those that it cannot reach are in a `NodeProblem`.
 
     ``reached_node_ids``: of the nodes that it probes, those that others cannot reach, and that answer this one.
+    ``awaits_peer``: no other node has reached this process yet.
     """
 
     reached_node_ids: tuple[int, ...] = ()
+    awaits_peer: bool = False
 
 
 class JobReport(FrozenModel):

@@ -192,7 +192,7 @@ def _describe_agent(node_id):
                 is_widespread=True,
             ),
         ),
-        probes=ProbeReport(reached_node_ids=(2,)),
+        probes=ProbeReport(reached_node_ids=(2,), awaits_peer=True),
     )
 
 

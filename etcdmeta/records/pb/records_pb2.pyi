@@ -368,7 +368,7 @@ class Database(_message.Message):
     def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., default_policy_id: _Optional[int] = ...) -> None: ...
 
 class RetentionPolicy(_message.Message):
-    __slots__ = ("id", "name", "replicas", "duration", "group_duration", "shards_per_group", "shard_size", "max_size", "node_selector", "move_after", "move_to")
+    __slots__ = ("id", "name", "replicas", "duration", "group_duration", "shards_per_group", "shard_size", "max_size", "node_selector", "move_after", "move_to", "auto_replicas")
     class NodeSelectorEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -394,6 +394,7 @@ class RetentionPolicy(_message.Message):
     NODE_SELECTOR_FIELD_NUMBER: _ClassVar[int]
     MOVE_AFTER_FIELD_NUMBER: _ClassVar[int]
     MOVE_TO_FIELD_NUMBER: _ClassVar[int]
+    AUTO_REPLICAS_FIELD_NUMBER: _ClassVar[int]
     id: int
     name: bytes
     replicas: int
@@ -405,7 +406,8 @@ class RetentionPolicy(_message.Message):
     node_selector: _containers.ScalarMap[str, str]
     move_after: int
     move_to: _containers.ScalarMap[str, str]
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., replicas: _Optional[int] = ..., duration: _Optional[int] = ..., group_duration: _Optional[int] = ..., shards_per_group: _Optional[int] = ..., shard_size: _Optional[int] = ..., max_size: _Optional[int] = ..., node_selector: _Optional[_Mapping[str, str]] = ..., move_after: _Optional[int] = ..., move_to: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    auto_replicas: int
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., replicas: _Optional[int] = ..., duration: _Optional[int] = ..., group_duration: _Optional[int] = ..., shards_per_group: _Optional[int] = ..., shard_size: _Optional[int] = ..., max_size: _Optional[int] = ..., node_selector: _Optional[_Mapping[str, str]] = ..., move_after: _Optional[int] = ..., move_to: _Optional[_Mapping[str, str]] = ..., auto_replicas: _Optional[int] = ...) -> None: ...
 
 class ShardGroup(_message.Message):
     __slots__ = ("id", "start", "end", "deleted_at", "truncated_at", "shards", "exceeded_max_size")
@@ -616,10 +618,12 @@ class Liveness(_message.Message):
     def __init__(self, instance: _Optional[int] = ..., since: _Optional[int] = ..., version: _Optional[str] = ..., host: _Optional[str] = ..., generation: _Optional[int] = ..., cache_age: _Optional[int] = ..., agent_address: _Optional[str] = ..., interruptions: _Optional[_Iterable[int]] = ..., lease_seconds: _Optional[int] = ..., clock: _Optional[int] = ..., schema_version: _Optional[int] = ..., epoch: _Optional[int] = ..., database_problem: _Optional[str] = ..., database_down_since: _Optional[int] = ..., storage_problems: _Optional[_Iterable[_Union[StorageProblem, _Mapping]]] = ..., disk: _Optional[_Union[DiskUsage, _Mapping]] = ..., metrics_address: _Optional[str] = ..., database_unchecked: _Optional[bool] = ..., clock_report: _Optional[_Union[ClockReport, _Mapping]] = ..., other_etcd: _Optional[_Union[OtherEtcdReport, _Mapping]] = ..., load: _Optional[_Union[NodeLoad, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[NodeProblem, _Mapping]]] = ..., reports_jobs: _Optional[bool] = ..., jobs: _Optional[_Iterable[_Union[JobReport, _Mapping]]] = ..., probes: _Optional[_Union[ProbeReport, _Mapping]] = ..., insecure: _Optional[bool] = ..., certificate_end: _Optional[int] = ..., certificate_setting: _Optional[str] = ...) -> None: ...
 
 class ProbeReport(_message.Message):
-    __slots__ = ("reached_node_ids",)
+    __slots__ = ("reached_node_ids", "awaits_peer")
     REACHED_NODE_IDS_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_PEER_FIELD_NUMBER: _ClassVar[int]
     reached_node_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, reached_node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    awaits_peer: bool
+    def __init__(self, reached_node_ids: _Optional[_Iterable[int]] = ..., awaits_peer: _Optional[bool] = ...) -> None: ...
 
 class JobReport(_message.Message):
     __slots__ = ("name", "can_run", "gave_up_at", "overdue_since")

@@ -93,14 +93,16 @@ class MapGroup(_message.Message):
     def __init__(self, id: _Optional[int] = ..., policy_id: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., write_end: _Optional[int] = ..., revision: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ...) -> None: ...
 
 class MapShard(_message.Message):
-    __slots__ = ("id", "token", "owners")
+    __slots__ = ("id", "token", "owners", "min_copies")
     ID_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]
+    MIN_COPIES_FIELD_NUMBER: _ClassVar[int]
     id: int
     token: int
     owners: _containers.RepeatedCompositeFieldContainer[MapOwner]
-    def __init__(self, id: _Optional[int] = ..., token: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[MapOwner, _Mapping]]] = ...) -> None: ...
+    min_copies: int
+    def __init__(self, id: _Optional[int] = ..., token: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[MapOwner, _Mapping]]] = ..., min_copies: _Optional[int] = ...) -> None: ...
 
 class MapOwner(_message.Message):
     __slots__ = ("node_id", "serves", "takes_writes", "attempt", "damaged", "damage_accepted")
