@@ -58,7 +58,7 @@ def diff_ownership(old: Snapshot | None, new: Snapshot, node_id: int) -> Iterato
         group = snapshot.group(difference.group_id)
         shard = group.shard(difference.shard_id)
         assert shard is not None  # The owner record was read from it.
-        policy = snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id)
+        policy = snapshot.policy_of(group)
         yield OwnershipChange(
             shard=shard,
             group=group,

@@ -351,7 +351,7 @@ class ExpireShardGroups(Command):
     def _find_named(self, snapshot: Snapshot) -> Iterator[tuple[PolicyView, ShardGroup]]:
         for group in map(snapshot.find_group, set(self.group_ids)):
             if group is not None and not group.is_deleted:
-                policy = snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id)
+                policy = snapshot.policy_of(group)
                 if is_expired(group.end, policy.duration, self.now):
                     yield policy, group
 

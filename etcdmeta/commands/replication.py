@@ -93,7 +93,7 @@ def mark_owner(edit: ShardEdit, owner: ShardOwner, reason: str) -> None:
     """Takes an owner out of the write set, so that its node catches up by itself."""
     edit.delete_progress(owner)
     edit.set_status(owner, OwnerStatus.FAILED, reason)
-    has_served = owner.serves or (owner.is_catching_up and owner.has_served)
+    has_served = owner.serves or owner.has_fallen_behind
     edit.put_owner(owner.node_id, catch_up_attempt=owner.attempt, has_served=has_served)
 
 

@@ -32,7 +32,7 @@ class RollOverShardGroup(Command):
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
         group = snapshot.group(self.group_id)
-        policy = snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id)
+        policy = snapshot.policy_of(group)
         rollover = find_rollover(policy, context.now)
         if rollover is None or rollover.group_id != group.id:
             return unchanged(f"shard group {group.id} need not end early", {"group_id": group.id, "successor_id": 0})

@@ -212,7 +212,7 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
         )
     require_node_unchanged(edit.builder, edit.context.snapshot, source)
     is_catching_up = existing is not None and existing.is_catching_up
-    if not (existing is not None and is_catching_up and existing.has_served):
+    if existing is None or not existing.has_fallen_behind:
         _require_takes_shards(edit, target, rule)
     if existing is None:
         _require_no_discarded_files(edit, target)

@@ -56,7 +56,7 @@ def find_copy_kind(owner: ShardOwner | None, attempt: int) -> CopyKind:
         return CopyKind.MERGE
     if owner.damage:
         return CopyKind.HEAL
-    if owner.is_catching_up and owner.has_served:
+    if owner.has_fallen_behind:
         return CopyKind.RETURN
     return CopyKind.NEW
 

@@ -34,4 +34,4 @@ def _is_incomplete(stored: pb.ShardOwner) -> bool:
     if (stored.status or OwnerStatus.ACTIVE) in SERVING_STATUSES:
         return False
     owner = decode_owner(stored)
-    return not (owner.is_catching_up and owner.has_served)
+    return not owner.has_fallen_behind

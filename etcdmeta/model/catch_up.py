@@ -106,12 +106,12 @@ def why_node_waits(snapshot: Snapshot, node_id: int, *, is_busy: bool) -> NoCatc
 
 def is_unwanted_copy(node: Node | None, owner: ShardOwner) -> bool:
     """Whether a copy to this owner would bring another shard to a node that is being emptied."""
-    return not _had_complete_copy(owner) and (node is None or not node.takes_shards)
+    return not owner.has_fallen_behind and (node is None or not node.takes_shards)
 
 
 def is_left_to_plan(snapshot: Snapshot, shard_id: int, owner: ShardOwner) -> bool:
     """Whether an active plan moves the shard to this owner. Then the plan retries the copy if it fails."""
-    if _had_complete_copy(owner):
+    if owner.has_fallen_behind:
         return False
     try:
         return any(
@@ -149,7 +149,7 @@ def find_backlog(snapshot: Snapshot, node_id: int) -> CatchUpBacklog:
             if status == OwnerStatus.COPYING and not owner.keeps_failing:
                 progress = snapshot.progress(shard.id, node_id)
                 activity.add((shard.id, owner.attempt, 0 if progress is None else progress.updated))
-            if not _had_complete_copy(owner):
+            if not owner.has_fallen_behind:
                 continue
             if obstacle := find_catch_up_obstacle(snapshot, shard, owner):
                 blocked.setdefault(obstacle, set()).add(shard.id)
@@ -177,7 +177,3 @@ def find_catch_up_obstacle(snapshot: Snapshot, shard: Shard, owner: ShardOwner) 
     if progress is not None and progress.attempt == owner.attempt and progress.missing_bytes:
         return "its disk lacks the space"
     return ""
-
-
-def _had_complete_copy(owner: ShardOwner) -> bool:
-    return owner.is_catching_up and owner.has_served

@@ -20,9 +20,7 @@ def find_groups_of_changed_policies(old: Tables, new: Tables) -> Iterator[int]:
     for database_id in new.databases.keys_that_differ(old.databases):
         had, has = _find_visible_policies(old, database_id), _find_visible_policies(new, database_id)
         for policy_id in had.keys() ^ has.keys():
-            policy = has.get(policy_id) or had[policy_id]
-            for index in (policy.serving, policy.truncated):
-                yield from (group_id for _, _, group_id in index)
+            yield from (has.get(policy_id) or had[policy_id]).live_group_ids()
 
 
 def _find_visible_policies(tables: Tables, database_id: int) -> dict[int, PolicyTable]:

@@ -8,7 +8,7 @@ each other by id, never by name, so that renaming changes one record.
 """
 
 # No `from __future__ import annotations`: pydantic would compile the annotation of each field at every start.
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from enum import StrEnum
 from functools import cached_property
 from types import MappingProxyType
@@ -258,6 +258,11 @@ class ShardOwner(FrozenModel):
         return self.catch_up_attempt == self.attempt and self.status in (OwnerStatus.FAILED, OwnerStatus.COPYING)
 
     @property
+    def has_fallen_behind(self) -> bool:
+        """Whether the owner `is_catching_up`, and has served before. That is never so during its first copy."""
+        return self.is_catching_up and self.has_served
+
+    @property
     def in_write_set(self) -> bool:
         """Whether a `Router` acknowledges a point only after this owner has stored it."""
         return self.takes_writes or self.status == OwnerStatus.COPYING
@@ -285,6 +290,15 @@ class ShardOwner(FrozenModel):
     def is_replica(self) -> bool:
         """Whether the owner counts as one of the copies that the retention policy wants. A damaged one does not."""
         return self.status in REPLICA_STATUSES and not self.damage
+
+
+def find_min_copies(owners: Iterable[ShardOwner], replicas: int) -> int:
+    """How many serving owners must store a write or a deletion that names no number: 2 of 3, and 1 of 2.
+
+    A marked owner counts, or each mark would lower the number. A first copy does not, so a move never raises it.
+    """
+    counted = min(replicas, sum([owner.serves or owner.has_fallen_behind for owner in owners]))
+    return max(1, counted - counted // 2)
 
 
 class DataLoss(FrozenModel):
@@ -320,6 +334,10 @@ class Shard(FrozenModel):
 
     def owner(self, node_id: int) -> ShardOwner | None:
         return next((owner for owner in self.owners if owner.node_id == node_id), None)
+
+    def min_copies(self, replicas: int) -> int:
+        """How many serving owners a write needs by default: n - n // 2. ``replicas``: those of the shard's policy."""
+        return find_min_copies(self.owners, replicas)
 
     def serving_owners(self, liveness: LivenessLookup | None = None) -> tuple[ShardOwner, ...]:
         """The owners that serve the shard. With ``liveness``, those on nodes that are down are left out.

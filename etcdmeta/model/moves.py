@@ -95,7 +95,7 @@ def move_state(snapshot: Snapshot, move: Move) -> MoveState:
     if new_owner is None:
         pointless = (move.from_node and old_owner is None) or not _can_become_owner(snapshot, move.to_node)
         return MoveState.VOID if pointless else MoveState.WAITING
-    if not new_owner.serves and not _fell_behind(new_owner):
+    if not new_owner.serves and not new_owner.has_fallen_behind:
         if new_owner.status == OwnerStatus.COPYING:
             return MoveState.COPYING
         # Waiting: a status that only a newer version knows.
@@ -408,7 +408,7 @@ def _removal_blocked_reason(
         is_old_node_up=snapshot.capabilities(old_owner.node_id).is_up,
         others=others,
         active_nodes=[owner.node_id for owner in others if owner.is_replica],
-        replicas=snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id).replicas,
+        replicas=snapshot.policy_of(group).replicas,
     )
     if move.to_node:
         successor_reason = _new_owner_not_ready(removal, move.to_node)
@@ -506,13 +506,8 @@ def _others_are_down(removal: _Removal) -> str:
     return f"no other owner of shard {removal.shard.id} {where} that is up"
 
 
-def _fell_behind(owner: ShardOwner) -> bool:
-    """Whether the owner had a complete copy, and then missed writes."""
-    return owner.is_catching_up and owner.has_served
-
-
 def _will_serve_again(snapshot: Snapshot, owner: ShardOwner) -> bool:
-    return _fell_behind(owner) and snapshot.capabilities(owner.node_id).is_up
+    return owner.has_fallen_behind and snapshot.capabilities(owner.node_id).is_up
 
 
 def _failed_source(shard: Shard, move: Move) -> int | None:

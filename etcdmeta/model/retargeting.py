@@ -175,4 +175,4 @@ def _lacks_others(snapshot: Snapshot, shard: Shard, move: Move, lost: Collection
             coming.add(owner.node_id)  # it is about to step back and catch up, because an intact owner is live
     coming -= {move.from_node, *lost, *(owner.node_id for owner in shard.owners if owner.keeps_failing)}
     group = snapshot.group_of_shard(shard.id)
-    return len(coming) < snapshot.database_by_id(group.database_id).policy_by_id(group.policy_id).replicas
+    return len(coming) < snapshot.policy_of(group).replicas

@@ -235,6 +235,10 @@ class Snapshot:
         table = self.tables.databases.get(database_id)
         return None if table is None or table.info is None else DatabaseView(self, database_id, table)
 
+    def policy_of(self, group: ShardGroup) -> PolicyView:
+        """The retention policy of a shard group. Raises `DatabaseNotFound`, `PolicyNotFound`."""
+        return self.database_by_id(group.database_id).policy_by_id(group.policy_id)
+
     def policy(self, database: str, policy: str = "") -> PolicyView:
         """A retention policy by name; without a name, the default policy of the database.
 

@@ -111,6 +111,9 @@ class PolicyTable(_Table):
     def is_empty(self) -> bool:
         return self.info is None and not (self.subscriptions or self.serving or self.truncated or self.deleted)
 
+    def live_group_ids(self) -> set[int]:
+        return {group_id for index in (self.serving, self.truncated) for _, _, group_id in index}
+
 
 class DatabaseTable(_Table):
     """The records of one database. If ``info`` is None, the database's own record does not exist and all are invisible.

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from etcdmeta.model.entities import Liveness, NodeProblem, NodeProblemKind
+from etcdmeta.model.entities import MAX_NAMED_IDS, Liveness, NodeProblem, NodeProblemKind
 
 MIN_REPORTERS: Final = 2
 
@@ -21,6 +21,14 @@ def is_over_a_third(part: int, nodes: int) -> bool:
 def find_report(reporter: Liveness) -> NodeProblem | None:
     """The node's report that it cannot reach others."""
     return next((problem for problem in reporter.problems if problem.kind == NodeProblemKind.UNREACHABLE), None)
+
+
+def reaches(reporter: Liveness, node_id: int) -> bool:
+    """Whether a node that reports others is known to reach this other one. A full report may omit nodes."""
+    report = find_report(reporter)
+    if report is None or node_id == reporter.node_id or node_id in report.node_ids:
+        return False
+    return len(report.node_ids) < MAX_NAMED_IDS or bool(reporter.probes and node_id in reporter.probes.reached_node_ids)
 
 
 def is_unreachable(reporters: Sequence[Liveness], live_nodes: int) -> bool:

@@ -192,13 +192,14 @@ class DatabaseNode(BaseNode):
         points: Iterable[AnyPoint],
         *,
         policy: str = "",
-        min_copies: int = 1,
+        min_copies: int | None = None,
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
     ) -> None:
         """Store points. When this returns, every owner that serves their shards has them, now and later.
 
         - ``policy``: empty for the default policy.
-        - ``min_copies``: how many serving owners must have the points. Others that fail are marked, and catch up later.
+        - ``min_copies``: how many serving owners must have the points; by default 2 of 3, and 1 of 2. Others that fail
+          are marked, and catch up later.
         - ``timeout``: seconds for each of the batches into which the node cuts a large write.
 
         Small writes that wait at the same time are joined, and each gets its own result.
@@ -219,7 +220,7 @@ class DatabaseNode(BaseNode):
         points: Iterable[AnyPoint],
         *,
         policy: str = "",
-        min_copies: int = 1,
+        min_copies: int | None = None,
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
     ) -> None:
         """`write` for asyncio. If the task is cancelled, none of its points are acknowledged."""
@@ -236,7 +237,7 @@ class DatabaseNode(BaseNode):
         *,
         layout: TableLayout | None = None,
         policy: str = "",
-        min_copies: int = 1,
+        min_copies: int | None = None,
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
     ) -> None:
         """`write` for any Arrow table or stream, such as one of Polars, pandas or DuckDB. Each row is a point.
@@ -259,7 +260,7 @@ class DatabaseNode(BaseNode):
         *,
         layout: TableLayout | None = None,
         policy: str = "",
-        min_copies: int = 1,
+        min_copies: int | None = None,
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
     ) -> None:
         """`write_columns` for asyncio."""
@@ -472,7 +473,7 @@ class DatabaseNode(BaseNode):
         *,
         selection: Selection,
         policy: str | None = "",
-        min_copies: int = 1,
+        min_copies: int | None = None,
         dry_run: bool = False,
         actor: str = "",
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
@@ -506,7 +507,7 @@ class DatabaseNode(BaseNode):
         *,
         selection: Selection,
         policy: str | None = "",
-        min_copies: int = 1,
+        min_copies: int | None = None,
         dry_run: bool = False,
         actor: str = "",
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,

@@ -54,7 +54,7 @@ def check_points(path: str | os.PathLike[str]) -> int:
 
 
 def restore_points(
-    node: DatabaseNode, database: str, path: str | os.PathLike[str], *, policy: str = "", min_copies: int = 1
+    node: DatabaseNode, database: str, path: str | os.PathLike[str], *, policy: str = "", min_copies: int | None = None
 ) -> int:
     """Writes the rows of a backup with their versions, so newer values stay. Returns the number of rows.
 

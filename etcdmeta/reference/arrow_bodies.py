@@ -32,7 +32,7 @@ async def format_arrow(batches: AsyncIterable[pa.RecordBatch]) -> AsyncGenerator
 
 
 async def write_arrow(
-    node: DatabaseNode, request: web.Request, database: str, policy: str, min_copies: int
+    node: DatabaseNode, request: web.Request, database: str, policy: str, min_copies: int | None
 ) -> web.Response:
     """Stores the rows of the body with their versions, and returns the answer."""
     restore = Restore()
@@ -48,7 +48,7 @@ async def write_arrow(
 
 
 async def _run_restore(
-    restore: Restore, node: DatabaseNode, request: web.Request, database: str, policy: str, min_copies: int
+    restore: Restore, node: DatabaseNode, request: web.Request, database: str, policy: str, min_copies: int | None
 ) -> None:
     """Feeds the request's body to the restore until that is done.
 

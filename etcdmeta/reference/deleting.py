@@ -137,7 +137,7 @@ class _Deleter:
 
     node: DatabaseNode
     database: str
-    min_copies: int
+    min_copies: int | None
     dry_run: bool
     actor: str
     has_acknowledged_part: bool = False

@@ -51,12 +51,13 @@ def get_database(parameters: Mapping[str, str]) -> str:
     return database
 
 
-def get_min_copies(parameters: Mapping[str, str]) -> int:
-    text = parameters.get("min_copies") or "1"
+def get_min_copies(parameters: Mapping[str, str]) -> int | None:
+    if not (text := parameters.get("min_copies")):
+        return None
     with suppress(ValueError):
         if int(text) >= 1:
             return int(text)
-    raise _invalid("min_copies", text, "it is an integer of at least 1", "for example min_copies=2; leave it out for 1")
+    raise _invalid("min_copies", text, "it is an integer of at least 1", "for example min_copies=2; or leave it out")
 
 
 def get_wanted_rows(request: web.Request, now: int) -> WantedRows:

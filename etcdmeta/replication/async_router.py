@@ -58,7 +58,7 @@ class AsyncRouter(Generic[P]):
         policy: str,
         points: Iterable[P],
         *,
-        min_copies: int = 1,
+        min_copies: int | None = None,
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
         series: Callable[[P], AnySeries] | None = None,
         split: Callable[[PolicyView, list[P]], list[P]] | None = None,

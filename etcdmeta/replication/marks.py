@@ -9,9 +9,11 @@ from etcdmeta.commands.base import MAX_REASON_BYTES
 from etcdmeta.commands.replication import Mark, MarkMissedWrites
 from etcdmeta.errors import CommandTooLarge, ShardUnavailable
 from etcdmeta.model.catch_up import NO_ANSWER
+from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.outages import silence_of
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.unreachable import reaches
 from etcdmeta.quoting import fit_text
 from etcdmeta.store import MetaStore
 
@@ -48,6 +50,18 @@ def _applies(snapshot: Snapshot, node_id: int, mark: Mark) -> bool:
     if found is None or (owner := found[1].owner(node_id)) is None:
         return False
     return mark.applies(owner, found[1].owner(mark.stored_on))
+
+
+def find_objector(snapshot: Snapshot, owner: ShardOwner, stored_on: int) -> int | None:
+    """A third node that reaches this live, serving owner, and cannot reach the node ``stored_on``.
+
+    A router then marks nobody, or a node that is cut off could be left with the only complete copy. This does not
+    concern a node that marks itself, because it has lost its files.
+    """
+    if not owner.serves or not snapshot.is_live(owner.node_id):
+        return None
+    thirds = filter(None, map(snapshot.liveness, snapshot.unreached_by(stored_on)))
+    return next((third.node_id for third in thirds if reaches(third, owner.node_id)), None)
 
 
 def describe_failed_send(error: BaseException) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Generic
@@ -30,6 +30,8 @@ class Part(Generic[P]):
     """By node: those of this round, and earlier ones under the same token. Empty if too few owners serve."""
     checked: set[Destination] = field(default_factory=set)
     """Owners that called the route outdated before a consistent read. If they do so again, they are wrong."""
+    min_copies: int = 1
+    """How many serving owners of this route must store the points."""
 
     @property
     def is_stored(self) -> bool:
@@ -42,18 +44,21 @@ class Part(Generic[P]):
         send = self.sends.get(owner.node_id)
         return send is not None and send.is_stored
 
+    def are_enough(self, owners: Iterable[ShardOwner]) -> bool:
+        return sum(owner.serves for owner in owners) >= self.min_copies
+
     def has_begun_to_serve(self, owner: ShardOwner) -> bool:
         """Whether its copy has ended since this route. Until then, it may have accepted points that are deleted."""
         before = self.route.shard.owner(owner.node_id) if isinstance(self.route, Route) else None
         return owner.serves and before is not None and not before.serves
 
-    def note_who_is_behind(self, min_copies: float) -> None:
+    def note_who_is_behind(self) -> None:
         """Begins the clock of each send that enough serving owners are ahead of."""
         if not isinstance(self.route, Route):
             return
         serving = (self.sends.get(owner.node_id) for owner in self.route.write_set if owner.serves)
         stored = sorted((send for send in serving if send and send.is_stored), key=lambda send: send.stored_at)
-        decisive = next(islice(stored, math.ceil(min_copies) - 1, None), None)
+        decisive = next(islice(stored, math.ceil(self.min_copies) - 1, None), None)
         for send in self.sends.values():
             send.behind_since = math.inf if decisive is None else max(decisive.stored_at, send.queued_at)
             send.peer_pause = 0.0 if decisive is None else decisive.longest_pause
@@ -96,7 +101,7 @@ class Part(Generic[P]):
         sends = [self.sends[owner.node_id] for owner in missing if owner.node_id in self.sends]
         for send in sends:
             if send.error is not None:
-                return _not_stored(route, send.to.node_id, format_reason(send.error))
+                return self._not_stored(route, send.to.node_id, format_reason(send.error))
         for send in sends:
             if monitor.is_owner_busy(send):
                 return errors.NodeBusy(
@@ -104,12 +109,14 @@ class Part(Generic[P]):
                     value=send.to.node_id,
                     remedy="write them again in a second; if this lasts, see `etcdmeta help faults`",
                 )
-        return _not_stored(route, missing[0].node_id, "no answer")
+        return self._not_stored(route, missing[0].node_id, "no answer")
 
-
-def _not_stored(route: Route, node_id: int, why: str) -> EtcdMetaError:
-    return errors.ShardUnavailable(
-        f"node {node_id} did not store the points of shard {route.shard.id} ({why})",
-        value=route.shard.id,
-        remedy=f"write them again; `etcdmeta shard explain {route.shard.id}` shows the owners",
-    )
+    def _not_stored(self, route: Route, node_id: int, why: str) -> EtcdMetaError:
+        stored = sum(map(self.is_stored_on, route.shard.serving_owners()))
+        rule = f"this write needs {self.min_copies} serving owners (min_copies), and has reached {stored}"
+        return errors.ShardUnavailable(
+            f"node {node_id} did not store the points of shard {route.shard.id} ({why})",
+            value=route.shard.id,
+            rule=rule if 0 < stored < self.min_copies else None,
+            remedy=f"write them again; `etcdmeta shard explain {route.shard.id}` shows the owners",
+        )

@@ -83,7 +83,7 @@ class Router(Generic[P]):
         policy: str,
         points: Iterable[P],
         *,
-        min_copies: int = 1,
+        min_copies: int | None = None,
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
         series: Callable[[P], AnySeries] | None = None,
     ) -> None:
@@ -96,7 +96,7 @@ class Router(Generic[P]):
         must be exactly what `series_key` or `point_hash` returns: another spelling can lead to another shard.
 
         Missing shard groups are created. An owner that does not store the points is taken out of service until it has
-        caught up, as long as ``min_copies`` serving owners have stored them.
+        caught up, as long as ``min_copies`` serving owners have stored them. The default is `Shard.min_copies`: 2 of 3.
 
         Raises `NotAcknowledged` within ``timeout`` seconds, with the points that are not safe and the causes. If too
         many writes are waiting for an owner, it does so at once, and the cause is `NodeBusy`.

@@ -293,6 +293,13 @@ class SendMisused(Exception):
     """The database's ``send`` returned a value. The argument is the name of its type."""
 
 
+def check_min_copies(min_copies: int | None) -> int | None:
+    """None stands for `Shard.min_copies`. Raises `InvalidInput`."""
+    if min_copies is not None:
+        check_positive("min_copies", min_copies)
+    return min_copies
+
+
 def check_positive(name: str, value: float) -> float:
     """Raises `InvalidInput`."""
     if not is_number(value) or not 0 < value < math.inf:

@@ -23,9 +23,9 @@ from etcdmeta.model.routing import AnySeries, MissingGroup, Route
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.replication.groups import check_group_is_allowed, create_groups, is_beyond_retention
 from etcdmeta.replication.lateness import Lateness
-from etcdmeta.replication.marks import commit_marks, describe_failed_send
+from etcdmeta.replication.marks import commit_marks, describe_failed_send, find_objector
 from etcdmeta.replication.parts import Part
-from etcdmeta.replication.sends import P, Send, SendMonitor, check_positive
+from etcdmeta.replication.sends import P, Send, SendMonitor, check_min_copies, check_positive
 from etcdmeta.replication.tickets import make_destination, require_trusted
 from etcdmeta.store import MetaStore
 
@@ -59,7 +59,7 @@ class Write(Generic[P]):
         database: str,
         policy: str,
         points: Iterable[P],
-        min_copies: int,
+        min_copies: int | None,
         timeout: float,
         series: Callable[[P], AnySeries] | None = None,
         split: Callable[[PolicyView, list[P]], list[P]] | None = None,
@@ -70,7 +70,7 @@ class Write(Generic[P]):
         self._is_patient = is_patient
         self.deadline = clock.monotonic() + check_positive("timeout", timeout)
         self._max_wait = timeout * MAX_WAIT_SHARE
-        self._min_copies = check_positive("min_copies", min_copies)
+        self._min_copies = check_min_copies(min_copies)
         self._store = store
         self._monitor = monitor
         self._database = database
@@ -121,8 +121,12 @@ class Write(Generic[P]):
             for route, points in self._route(earlier.points):
                 parts.append(part := Part(points, route, earlier.cause, checked=earlier.checked))
                 if isinstance(route, Route):
+                    part.min_copies = self._min_copies or self._find_default_min_copies(route)
                     sends += self._prepare_sends(part, route, earlier)
         return parts, sends
+
+    def _find_default_min_copies(self, route: Route) -> int:
+        return route.shard.min_copies(self._snapshot.policy_of(route.group).replicas)
 
     def _route(self, points: list[P]) -> list[tuple[Route | MissingGroup, list[P]]]:
         if self._find_route is not None:
@@ -141,10 +145,10 @@ class Write(Generic[P]):
 
     def _prepare_sends(self, part: Part[P], route: Route, earlier: Part[P]) -> Iterator[Send[P]]:
         owners = route.write_set
-        if not self._are_enough(owners):
+        if not part.are_enough(owners):
             return
         if not isinstance(earlier.route, Route):
-            owners = self._without_absent(route, owners)
+            owners = self._without_absent(part, route, owners)
         for owner in owners:
             to = make_destination(self._snapshot, route.group, route.shard, owner.node_id)
             send = earlier.sends.get(owner.node_id)
@@ -153,13 +157,13 @@ class Write(Generic[P]):
                 yield send
             part.sends[owner.node_id] = send
 
-    def _without_absent(self, route: Route, owners: tuple[ShardOwner, ...]) -> tuple[ShardOwner, ...]:
+    def _without_absent(self, part: Part[P], route: Route, owners: tuple[ShardOwner, ...]) -> tuple[ShardOwner, ...]:
         """A first round does not wait for nodes that are known not to answer, if they can be marked instead.
 
         A lapsed lease does not show that: the node may only have lost its connection to etcd.
         """
         present = tuple(owner for owner in owners if not self._is_absent(owner.node_id, route.shard.id))
-        if len(present) == len(owners) or not self._are_enough(present):
+        if len(present) == len(owners) or not part.are_enough(present):
             return owners
         return present if self._store.freshness().state is FollowerState.LIVE else owners
 
@@ -167,9 +171,6 @@ class Write(Generic[P]):
         if self._snapshot.database_problem(node_id):
             return True
         return self._monitor.is_silent(node_id, shard_id, self._snapshot)
-
-    def _are_enough(self, owners: Iterable[ShardOwner]) -> bool:
-        return sum(owner.serves for owner in owners) >= self._min_copies
 
     def _replace_sends(self, new: Sequence[Send[P]]) -> None:
         needed = {send for part in self._open_parts() for send in part.sends.values()}
@@ -191,7 +192,7 @@ class Write(Generic[P]):
         if not unanswered:
             return 0.0
         for part in self._open_parts():
-            part.note_who_is_behind(self._min_copies)
+            part.note_who_is_behind()
         # If this process was held up, answers may be waiting that it has not read.
         self._monitor.excuse(unanswered, now - self._next_look_at)
         if all(map(self._monitor.is_overdue, unanswered)):
@@ -234,12 +235,12 @@ class Write(Generic[P]):
             return False
         stored = [owner for owner in route.write_set if part.is_stored_on(owner)]
         missing = [owner for owner in route.write_set if owner not in stored]
-        has_enough = self._are_enough(stored)
+        has_enough = part.are_enough(stored)
         if has_enough and not missing:
             return True
         if not part.sends:
-            part.cause = self._too_few_owners(route)
-            part.is_final = self._has_read_consistent and len(route.shard.owners) < self._min_copies
+            part.cause = self._too_few_owners(part, route)
+            part.is_final = self._lacks_owners(part, route)
         elif (refusal := part.find_final_refusal()) is not None:
             part.cause, part.is_final = refusal, True
         elif part.cause is None or clock.monotonic() < self.deadline:  # a round that was cut short explains nothing
@@ -247,8 +248,7 @@ class Write(Generic[P]):
             part.is_final = not self._is_patient and not has_enough and part.has_all_answers()
             for owner in missing if has_enough else ():
                 if why := self._why_mark(part, owner):
-                    stored_on = next(other.node_id for other in stored if other.serves)
-                    self._marks[owner.node_id, why][Mark(route.shard.id, owner.attempt, stored_on)] = part
+                    self._note_mark(part, route, owner, why, [other.node_id for other in stored if other.serves])
         return False
 
     # --- Rule 2: mark, then start again
@@ -269,6 +269,20 @@ class Write(Generic[P]):
         if send.error is None:
             return ""
         return describe_failed_send(send.error)
+
+    def _note_mark(self, part: Part[P], route: Route, owner: ShardOwner, why: str, stored_on: Sequence[int]) -> None:
+        """Chooses the node in whose favour the owner is marked. If there is none, that is the cause of the failure."""
+        for node_id in stored_on:
+            if (objector := find_objector(self._snapshot, owner, node_id)) is None:
+                self._marks[owner.node_id, why][Mark(route.shard.id, owner.attempt, node_id)] = part
+                return
+            part.cause = errors.ShardUnavailable(
+                f"node {owner.node_id} did not store the points of shard {route.shard.id}, and is not marked, "
+                f"because node {objector} reaches it, and does not reach node {node_id}",
+                value=route.shard.id,
+                rule="a node that is cut off must not take a shard from the others",
+                remedy=f"write through another node; `etcdmeta node show {node_id}` shows the problem",
+            )
 
     def update_metadata(self) -> None:
         """Between two rounds: mark owners, create groups, and bring the cache up to date."""
@@ -324,7 +338,7 @@ class Write(Generic[P]):
         snapshot = self._store.latest() if self._has_read_consistent else self._snapshot
         check_group_is_allowed(snapshot, missing, self._store.internal.clock.now())
         replicas = snapshot.policy(self._database, self._policy).replicas
-        if self._min_copies > replicas:
+        if self._min_copies is not None and self._min_copies > replicas:
             raise _too_many_copies(self._min_copies, replicas)
 
     def _pause_if_unchanged(self, snapshot: Snapshot) -> None:
@@ -372,17 +386,19 @@ class Write(Generic[P]):
         return [part for part in self._parts if not part.is_final]
 
     def _needs_more_than_replicas(self) -> bool:
-        return self._min_copies > self._snapshot.policy(self._database, self._policy).replicas
+        return (self._min_copies or 0) > self._snapshot.policy(self._database, self._policy).replicas
 
-    def _too_few_owners(self, route: Route) -> EtcdMetaError:
-        lacks_owners = self._has_read_consistent and len(route.shard.owners) < self._min_copies
-        if lacks_owners and self._needs_more_than_replicas():
-            return _too_many_copies(self._min_copies, self._snapshot.policy(self._database, self._policy).replicas)
+    def _lacks_owners(self, part: Part[P], route: Route) -> bool:
+        return self._has_read_consistent and len(route.shard.owners) < part.min_copies
+
+    def _too_few_owners(self, part: Part[P], route: Route) -> EtcdMetaError:
+        if self._lacks_owners(part, route) and self._needs_more_than_replicas():
+            return _too_many_copies(part.min_copies, self._snapshot.policy(self._database, self._policy).replicas)
         serving = len(route.shard.serving_owners())
         return errors.ShardUnavailable(
             f"shard {route.shard.id} has {serving} serving owner{'s' * (serving != 1)}",
             value=route.shard.id,
-            rule=f"this write needs {self._min_copies} (min_copies)",
+            rule=f"this write needs {part.min_copies} (min_copies)",
             remedy=f"`etcdmeta shard explain {route.shard.id}` shows what it needs",
         )
 

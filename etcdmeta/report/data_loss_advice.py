@@ -99,7 +99,7 @@ def force_best_copy(snapshot: Snapshot, status: ShardStatus, condition: str) -> 
     def rank(owner: OwnerDetails) -> tuple[bool, bool, bool, bool, int]:
         record = owner.record
         served_until_failure = record.source is None
-        was_complete = served_until_failure or (record.is_catching_up and record.has_served)
+        was_complete = served_until_failure or record.has_fallen_behind
         # An owner that only missed writes has an intact disk. A damaged one has more than one that lost its files.
         return was_complete, record.is_catching_up, not record.damage, served_until_failure, record.since or 0
 

@@ -7,7 +7,7 @@ from functools import lru_cache
 
 from etcdmeta.commands.base import find_unreadable_keys
 from etcdmeta.model.changed_groups import find_groups_of_changed_policies
-from etcdmeta.model.entities import ShardOwner
+from etcdmeta.model.entities import ShardOwner, find_min_copies
 from etcdmeta.model.names import text_to_bytes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -54,9 +54,18 @@ def _changed_entries(before: Snapshot | None, after: Snapshot, groups: set[int] 
         had, has = _policies(before, database_id), _policies(after, database_id)
         changed = [policy for policy in has.values() if policy != had.get(policy.id)]
         yield pb.ShardMapUpdate(policies=changed, removed_policies=had.keys() - has.keys())
+        for policy_id in had.keys() & has.keys():
+            if before is not None and _replicas(before, database_id, policy_id) != _replicas(
+                after, database_id, policy_id
+            ):
+                groups.update(new.databases[database_id].policies[policy_id].live_group_ids())  # for `min_copies`
     groups.update(find_groups_of_changed_policies(old, new))
     for group_id in groups:
         yield _group_entry(after, group_id)
+
+
+def _replicas(snapshot: Snapshot, database_id: int, policy_id: int) -> int:
+    return snapshot.database_by_id(database_id).policy_by_id(policy_id).replicas
 
 
 def _node(snapshot: Snapshot, node_id: int) -> pb.MapNode:
@@ -93,19 +102,32 @@ def _group_entry(snapshot: Snapshot, group_id: int) -> pb.ShardMapUpdate:
     shards = entry.groups.add(
         id=group_id, policy_id=row[4], start=group.start, end=group.end, write_end=group.effective_end, revision=row[1]
     ).shards
+    replicas = _replicas(snapshot, row[3], row[4])
     for shard in stored.shards[:]:
         owners = [
-            _owner(owner.node_id, owner.status, owner.attempt, bool(owner.damage), owner.damage_accepted)
-            for owner in shard.owners[:]
+            _owner(
+                o.node_id,
+                o.status,
+                o.attempt,
+                o.catch_up_attempt if o.has_served else None,
+                bool(o.damage),
+                o.damage_accepted,
+            )
+            for o in shard.owners[:]
         ]
-        shards.add(id=shard.id, token=shard.last_attempt, owners=owners)
+        min_copies = find_min_copies([record for record, _ in owners], replicas)
+        shards.add(id=shard.id, token=shard.last_attempt, owners=[owner for _, owner in owners], min_copies=min_copies)
     return entry
 
 
 @lru_cache(maxsize=4096)
-def _owner(node_id: int, stored_status: str, attempt: int, is_damaged: bool, is_accepted: bool) -> pb.MapOwner:
-    owner = ShardOwner(node_id=node_id, status=stored_status or OwnerStatus.ACTIVE)
-    return pb.MapOwner(
+def _owner(
+    node_id: int, stored_status: str, attempt: int, catch_up: int | None, is_damaged: bool, is_accepted: bool
+) -> tuple[ShardOwner, pb.MapOwner]:
+    """``catch_up``: the ``catch_up_attempt`` of an owner that has served."""
+    status = stored_status or OwnerStatus.ACTIVE
+    owner = ShardOwner(node_id=node_id, status=status, attempt=attempt, catch_up_attempt=catch_up, has_served=True)
+    return owner, pb.MapOwner(
         node_id=node_id,
         serves=owner.serves,
         takes_writes=owner.in_write_set,

@@ -47,7 +47,7 @@ class Coordinator:
         self._slow_owners = SlowOwners(times)
 
     async def write(
-        self, database: str, policy: str, batches: Sequence[list[Entry]], min_copies: int, timeout: float
+        self, database: str, policy: str, batches: Sequence[list[Entry]], min_copies: int | None, timeout: float
     ) -> None:
         write_batch = partial(self._router.write, min_copies=min_copies, timeout=timeout, series=get_series)
         failures: list[tuple[Sequence[Any], EtcdMetaError]] = []

@@ -98,13 +98,14 @@ class ShardServer(BaseNode):
         policy: str,
         entries: Iterable[Entry],
         *,
-        min_copies: int = 1,
+        min_copies: int | None = None,
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
     ) -> None:
         """Stores entries. When this returns, every owner that serves their shards has them, now and later.
 
         - ``policy``: empty for the default policy.
-        - ``min_copies``: how many serving owners must have them. Others that fail are marked, and catch up later.
+        - ``min_copies``: how many serving owners must have them; by default 2 of 3, and 1 of 2. Others that fail are
+          marked, and catch up later.
         - ``timeout``: seconds for each batch. A large write is cut into batches of 10,000 entries or 2 MB.
 
         Raises `PointsRefused` for something that is not a valid `Entry`, and stores nothing then. Raises

@@ -15,7 +15,7 @@ from etcdmeta.model.routing import MissingGroup
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.gate_start import read_current
 from etcdmeta.replication.groups import create_group
-from etcdmeta.replication.marks import commit_marks
+from etcdmeta.replication.marks import commit_marks, find_objector
 from etcdmeta.replication.tickets import require_trusted
 from etcdmeta.rpc.pb import node_pb2 as pb
 from etcdmeta.rpc.shard_map import encode_update, map_version
@@ -92,8 +92,19 @@ class RoutingMethods:
 
     async def mark_owner(self, call: Call, request: pb.MarkOwnerRequest) -> pb.MapVersion:
         check_reason(request.reason, required_for="a mark")
-        marks = [Mark(mark.shard_id, mark.attempt, mark.stored_on) for mark in request.marks]
+        snapshot = self._store.latest()
+        marks = [
+            Mark(mark.shard_id, mark.attempt, mark.stored_on)
+            for mark in request.marks
+            if not _has_objector(snapshot, request.node_id, mark)
+        ]
         await call.commit_in_thread(
             commit_marks, self._store, request.node_id, marks, request.reason, call.remaining_seconds
         )
         return map_version(self._store.latest())
+
+
+def _has_objector(snapshot: Snapshot, node_id: int, mark: pb.MarkOwnerRequest.Mark) -> bool:
+    shard = snapshot.find_shard(mark.shard_id)
+    owner = None if shard is None else shard.owner(node_id)
+    return owner is not None and find_objector(snapshot, owner, mark.stored_on) is not None

@@ -27,7 +27,7 @@ class WriteOptions(NamedTuple):
 
     database: str
     policy: str
-    min_copies: int
+    min_copies: int | None
     timeout: float
 
 

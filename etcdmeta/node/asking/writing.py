@@ -34,7 +34,7 @@ from etcdmeta.node.tables.conversion import open_table
 from etcdmeta.node.tables.wide import TableLayout
 from etcdmeta.node.wire.deletion_peers import RowsDeleted
 from etcdmeta.replication.groups import GROUPS_PER_COMMIT, find_retention_start
-from etcdmeta.replication.sends import check_positive
+from etcdmeta.replication.sends import check_min_copies, check_positive
 from etcdmeta.replication.write import MAX_ETCD_CALLS, MAX_WAIT_SHARE, SPARE_ETCD_RULE
 from etcdmeta.store import MetaStore
 from etcdmeta.threads import Threads, run_in_thread
@@ -117,7 +117,7 @@ class PointWriter:
 
     async def _write(self, source: PointSource, given: Sequence[AnyPoint] | GivenTable, options: WriteOptions) -> None:
         check_positive("timeout", options.timeout)
-        check_positive("min_copies", options.min_copies)
+        check_min_copies(options.min_copies)
         if source.total is None:
             await self._write_stream(source, options)
             return

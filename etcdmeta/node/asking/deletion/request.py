@@ -12,7 +12,7 @@ from etcdmeta.model.times import YEAR_1971
 from etcdmeta.node.data.selection import Selection, check_selection
 from etcdmeta.records import keys
 from etcdmeta.replication.reads import ShardFinder, ShardRead, has_group_before_1971
-from etcdmeta.replication.sends import check_positive
+from etcdmeta.replication.sends import check_min_copies, check_positive
 
 
 @dataclass(frozen=True)
@@ -24,14 +24,14 @@ class DeletionRequest:
     start: int
     end: int
     selection: Selection
-    min_copies: int
+    min_copies: int | None
     dry_run: bool
     actor: str
     timeout: float
 
     def __post_init__(self) -> None:
         _require_selection(self.selection)
-        check_positive("min_copies", self.min_copies)
+        check_min_copies(self.min_copies)
         check_positive("timeout", self.timeout)
         _check_actor(self.actor)
 
@@ -48,8 +48,8 @@ class DeletionRequest:
             return []  # A read would doubt the unit of these times, but they may be meant for another policy.
         finder = ShardFinder(local_node=None)
         shards = finder.find(snapshot, self.database, policy.name, self.start, self.end, self.selection.series)
-        lacks_owners = any(len(each.shard.owners) < self.min_copies for each in shards)
-        if lacks_owners and self.min_copies > policy.replicas:
+        named = self.min_copies or 0
+        if named > policy.replicas and any(len(each.shard.owners) < named for each in shards):
             replicas = pluralize(policy.replicas, "replica")
             raise InvalidInput(
                 f"min_copies is {self.min_copies}, but the policy {policy.name!r} has {replicas}",

@@ -105,7 +105,7 @@ class Survey:
         if found is None:
             return ShardFindings(Extent())
         group, shard = found
-        request = self._request
+        needed = self._request.min_copies or shard.min_copies(snapshot.policy_of(group).replicas)
         answers: list[ShardFindings] = []
         problems: list[str] = []
 
@@ -120,14 +120,14 @@ class Survey:
         serving = {owner.node_id for owner in shard.serving_owners()}
         silent = serving & self._silent_nodes
         await asyncio.gather(*map(ask, serving - silent))
-        if len(answers) < request.min_copies:
+        if len(answers) < needed:
             await asyncio.gather(*map(ask, silent))
-        if len(answers) < request.min_copies:
+        if len(answers) < needed:
             count = f"{pluralize(len(answers), 'serving owner')} of shard {shard_id} answered"
             raise ShardUnavailable(
                 "; ".join([f"nothing is deleted, because {count}", *sorted(problems)]),
                 value=shard_id,
-                rule=f"this deletion needs {request.min_copies} (min_copies)",
+                rule=f"this deletion needs {needed} (min_copies)",
                 remedy=f"`etcdmeta shard explain {shard_id}` shows what it needs",
             )
         extents = [each.extent for each in answers]
