@@ -483,6 +483,17 @@ groups:
         annotations:
           summary: "{{ $value }} shards unavailable"
           description: "Run `etcdmeta shard status`, and follow the lines after Next."
+      - alert: EtcdmetaShardsUnwritable
+        expr: >-
+          min by (job) (etcdmeta_troubled_shards{trouble="shards-unwritable"}) > 0
+          unless on (job) job:etcdmeta_unsettled
+        for: 2m
+        labels:
+          trouble: shards-unwritable
+          severity: critical
+        annotations:
+          summary: "{{ $value }} shards can be read but not written"
+          description: "Run `etcdmeta shard status`, and follow the lines after Next."
       - alert: EtcdmetaShardsDegraded
         expr: >-
           min by (job) (etcdmeta_troubled_shards{trouble="too-few-copies"}) > 0

@@ -34,13 +34,15 @@ OnWait = Callable[[str], None]
 def ok_to_stop(
     store: MetaStore,
     *nodes: int | str,
-    min_copies: int = 1,
+    min_copies: int | None = None,
     wait: bool = False,
     timeout: float | None = None,
     on_wait: OnWait | None = None,
     tls: AgentTls | None = None,
 ) -> StopCheck:
     """Whether each shard of these nodes keeps ``min_copies`` complete serving copies if they all stop now.
+
+    By default, that is as many as a write of the shard needs: `Shard.min_copies`.
 
     It asks etcd, so an old cache never says yes, and neither does a full etcd. Before a yes, the other owners check
     their files. One that cannot do that is named in ``unchecked_nodes``, and its agent must show that it still runs:
@@ -51,7 +53,7 @@ def ok_to_stop(
     With ``wait`` it returns only a yes, and waits for that without a limit unless there is a ``timeout``.
     Raises `NodeNotFound`, `InvalidInput`, `Unavailable`, `WaitTimedOut`.
     """
-    if min_copies < 1:
+    if min_copies is not None and min_copies < 1:
         raise InvalidInput(f"invalid number of copies: {min_copies}", value=min_copies, rule="it is at least 1")
 
     inquiry = _StopInquiry(store, nodes, min_copies, timeout, tls or AgentTls())
@@ -62,7 +64,7 @@ class _StopInquiry:
     """One call of `ok_to_stop`."""
 
     def __init__(
-        self, store: MetaStore, nodes: Sequence[int | str], min_copies: int, timeout: float | None, tls: AgentTls
+        self, store: MetaStore, nodes: Sequence[int | str], min_copies: int | None, timeout: float | None, tls: AgentTls
     ) -> None:
         check_optional_seconds(timeout)
         self._store = store

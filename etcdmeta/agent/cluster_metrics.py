@@ -75,7 +75,7 @@ def trouble_metrics(view: StatusView, node_id: int = 0) -> Iterator[Metric]:
 
 def _trouble_metrics_of_all_nodes(view: StatusView) -> Iterator[Metric]:
     snapshot, now = view.snapshot, view.now
-    text = "Shards with each trouble, except what a node's own trouble or its maintenance period explains."
+    text = "Shards with each trouble. Only shards-unwritable has those that a node's trouble or maintenance explains."
     yield gauge("troubled_shards", text, count_shard_troubles(snapshot, view.statuses, now), "trouble")
     yield gauge("nodes_down", "Nodes that are down.", count_down_nodes(snapshot, now), "cause")
     yield gauge("node_down", "1: the node is down, because its agent has no lease.", _down_nodes(snapshot), "node")

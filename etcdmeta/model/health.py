@@ -9,6 +9,7 @@ Everything here is calculated from one snapshot and the current time.
   is older than the caller accepts; `degraded`, fewer owners serve it than the retention policy requires, not counting
   those that take no writes, or one is damaged; `orphan`, an owner's node was removed; `surplus`, more owners serve it
   than required, and none is leaving; `ok`.
+- A degraded shard is **unwritable** if fewer owners serve it and take writes than a write needs by default.
 - **Heat** (`Heat`): `hot`, the shard group accepts points with the current time; `warm`, it will do so later;
   `expiring`, it expires within the duration of one shard group; `cold`, none of these.
 
@@ -38,6 +39,7 @@ from etcdmeta.model.entities import (
     ShardOwner,
     StorageProblem,
     Zone,
+    find_min_copies,
 )
 from etcdmeta.model.names import format_size, pluralize
 from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched
@@ -286,6 +288,16 @@ class ShardStatus(NamedTuple):
     def is_deleted(self) -> bool:
         """Whether the shard's group is marked as deleted. It is removed later."""
         return self.deleted_at is not None
+
+    @property
+    def min_copies(self) -> int:
+        """See `Shard.min_copies`."""
+        return find_min_copies((owner.record for owner in self.owners), self.wanted)
+
+    @property
+    def is_unwritable(self) -> bool:
+        """Whether it can be read, but writes that name no ``min_copies`` fail."""
+        return self.health is Health.DEGRADED and _lacks_writers(self.owners, self.wanted)
 
     @property
     def misplaced(self) -> int:
@@ -540,6 +552,8 @@ class ShardStatusBuilder:
         if not owners:
             return "no owners"
         problems = [text for owner in owners if (text := self._describe_owner_problem(owner, ready))]
+        if ready and _lacks_writers(owners, wanted):
+            problems.insert(0, "cannot be written")
         if len(owners) < wanted:
             problems.append(f"the policy wants {wanted} owners")
         elif ready > wanted and not problems:
@@ -642,12 +656,20 @@ def _last_progress(owner: ShardOwner, progress: CopyProgress | None) -> int | No
     return owner.since if progress is None else progress.updated
 
 
+def count_writers(owners: Iterable[OwnerDetails]) -> int:
+    """The owners that serve the shard, and can store points."""
+    return sum([owner.serves and owner.capabilities.takes_writes and not owner.storage_problem for owner in owners])
+
+
+def _lacks_writers(owners: Sequence[OwnerDetails], wanted: int) -> bool:
+    return count_writers(owners) < find_min_copies((owner.record for owner in owners), wanted)
+
+
 def health_of(owners: tuple[OwnerDetails, ...], ready: int, wanted: int) -> Health:
     """The health of a shard, if the snapshot is recent enough."""
     if ready == 0:
         return Health.UNAVAILABLE
-    cannot_store = sum(owner.serves for owner in owners if owner.storage_problem or not owner.capabilities.takes_writes)
-    if ready - cannot_store < wanted or any(owner.condition == DAMAGED for owner in owners):
+    if count_writers(owners) < wanted or any(owner.condition == DAMAGED for owner in owners):
         return Health.DEGRADED
     if any(owner.availability is NodeAvailability.GONE for owner in owners):
         return Health.ORPHAN

@@ -29,7 +29,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from etcdmeta.model.copy_space import bytes_missing, bytes_needed, has_room_to_try, is_known_to_fit
-from etcdmeta.model.entities import Node, Shard, ShardGroup, ShardOwner
+from etcdmeta.model.entities import Node, Shard, ShardGroup, ShardOwner, find_min_copies
 from etcdmeta.model.leftover_files_rules import describe_discarded, find_discarded
 from etcdmeta.model.names import format_size
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
@@ -423,6 +423,7 @@ def _removal_blocked_reason(
         or _others_have_failed(removal)
         or _old_owner_is_a_source(removal)
         or _others_are_down(removal)
+        or _writes_would_fail(removal, move.to_node)
     )
 
 
@@ -504,6 +505,24 @@ def _others_are_down(removal: _Removal) -> str:
         return f"no other owner of shard {removal.shard.id} can be reached"
     where = "has a database" if any(map(snapshot.database_problem, removal.active_nodes)) else "is on a node"
     return f"no other owner of shard {removal.shard.id} {where} that is up"
+
+
+def _writes_would_fail(removal: _Removal, successor: int) -> str:
+    """The old owner stays while the shard's writes need it.
+
+    With a successor that takes writes, the shard is as well off as before the move, and a repair waits for its end.
+    """
+
+    def takes_writes(node_id: int) -> bool:
+        return removal.snapshot.capabilities(node_id).takes_writes
+
+    def is_writable(owners: Sequence[ShardOwner]) -> bool:
+        writers = sum(owner.has_intact_copy and takes_writes(owner.node_id) for owner in owners)
+        return writers >= find_min_copies(owners, removal.replicas)
+
+    if is_writable(removal.others) or not is_writable(removal.shard.owners) or (successor and takes_writes(successor)):
+        return ""
+    return f"without node {removal.old_node}, shard {removal.shard.id} could be read but not written"
 
 
 def _will_serve_again(snapshot: Snapshot, owner: ShardOwner) -> bool:

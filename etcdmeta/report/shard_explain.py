@@ -32,6 +32,7 @@ from etcdmeta.model.health import (
     NodeAvailability,
     OwnerDetails,
     ShardStatus,
+    count_writers,
     format_seconds,
     shown_reason,
     shown_status,
@@ -311,6 +312,13 @@ def _explain_health(status: ShardStatus) -> tuple[str, ...]:
             return (f"{none}; {policy_wants}.", serving_rule)
         case Health.UNKNOWN:
             return (f"The data is too old to know its health: {status.reason}.",)
+        case Health.DEGRADED if status.is_unwritable:
+            needed, able = pluralize(status.min_copies, "serving owner"), count_writers(status.owners) or "none"
+            return (
+                serving,
+                f"It can be read but not written: a write needs {needed}, and {able} can store it.",
+                serving_rule,
+            )
         case Health.DEGRADED:
             return (serving, serving_rule)
         case Health.ORPHAN:

@@ -83,6 +83,8 @@ class ShardStatusItem(Item, kind="ShardStatusList", plural="shards"):
     - ``expires``: null if the policy keeps data forever.
     - ``revision``: etcd revision of the last change of the shard's group.
     - ``sizeBytes``: the size of one copy: the largest among the active and leaving owners; null if it is unknown.
+    - ``minCopies``: how many serving owners a write needs by default. ``unwritable``: the shard can be read, but too
+      few of its owners can store a write.
     """
 
     shard_id: Id
@@ -103,6 +105,8 @@ class ShardStatusItem(Item, kind="ShardStatusList", plural="shards"):
     last_attempt: int
     revision: int
     size_bytes: int | None = None
+    min_copies: int = 1
+    unwritable: bool = Field(default=False, validation_alias="is_unwritable")
 
 
 class ShardStatusChangeItem(Item, kind="ShardStatusChangeList"):

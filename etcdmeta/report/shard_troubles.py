@@ -1,6 +1,7 @@
 """Finds the troubles of shards.
 
-One cause gives one trouble. So a shard that only waits for a node that is down or impaired has none of its own.
+One cause gives one trouble. So a shard that only waits for a node that is down or impaired has none of its own,
+while it can be read and written.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from etcdmeta.report.trouble_kinds import TroubleKind as Kind
 from etcdmeta.report.verdicts import Trouble
 
 _OF_COPIES = (
+    Kind.SHARDS_UNWRITABLE,  # whatever the cause, because clients notice it
     Kind.TOO_FEW_COPIES,  # fewer owners serve the shard than the policy wants, and nothing else explains that
     Kind.TOO_FEW_NODES,  # the cluster cannot have that many owners
     Kind.FAILED_COPY,
@@ -111,6 +113,8 @@ def is_catching_up_now(owner: OwnerDetails) -> bool:
 def _find_troubles(status: ShardStatus, planned: Collection[int]) -> Iterator[Kind]:
     if not status.ready:  # The shard is unavailable, which is worse than all of these.
         return
+    if status.is_unwritable:
+        yield Kind.SHARDS_UNWRITABLE
     down = {owner.node_id for owner in status.owners if owner.availability is NodeAvailability.DOWN}
     explained = status.missing_nodes
     for owner in status.owners:

@@ -45,8 +45,10 @@ class FileFindings(NamedTuple):
 class StopCheck(Item, kind="StopCheckList", plural="checks"):
     """Whether ``nodes`` can be stopped together. In Python, it is true only if ``ok`` is.
 
-    - ``shards``: how many they own. ``shardsAtRisk``: how many of them would keep fewer than ``minCopies`` complete
-      serving copies. ``examples``: the ids of up to 100 of these.
+    - ``shards``: how many they own. ``shardsAtRisk``: how many of them would keep too few complete serving copies.
+      ``examples``: the ids of up to 100 of these.
+    - ``minCopies``: the number that was asked for. By default each shard must keep as many copies as its writes need.
+      Then this is the highest number among the shards at risk, or else the lowest among all.
     - ``reasons``: why it is not ok. ``warnings``: what the answer does not cover.
     - ``uncheckedNodes``: the answer relies on the copies of these nodes, which could not be asked to check their files.
     """
@@ -94,12 +96,13 @@ def check_stop(
     node_ids: Collection[int],
     now: int,
     *,
-    min_copies: int = 1,
+    min_copies: int | None = None,
     alarms: Collection[str] = (),
     check_files: Callable[[set[int]], FileFindings] | None = None,
 ) -> StopCheck:
     """Judge the shards that these nodes own, in any status. ``now`` is in nanoseconds. ``alarms`` are those of etcd.
 
+    Without ``min_copies``, each shard must keep as many copies as its writes need.
     ``check_files`` gets the other nodes on which the shards rely. It is called only if the metadata allows a yes.
     """
     builder = ShardStatusBuilder.of(snapshot, now)
@@ -111,7 +114,7 @@ def check_stop(
 
     def find_short(lost_ids: Collection[int]) -> ShardStatuses:
         uncounted = {*lost_ids, *reports}
-        return owned.where(lambda status: _count_lasting_copies(_others(status, uncounted)) < min_copies)
+        return owned.where(lambda s: _count_lasting_copies(_others(s, uncounted)) < (min_copies or s.min_copies))
 
     at_risk = find_short(node_ids)
     reasons = [*_find_doubts(snapshot, alarms), *_describe_risks(at_risk, node_ids, reports)]
@@ -131,10 +134,11 @@ def check_stop(
     unavailable = evaluate_statuses(snapshot, builder).of_kind(lambda status: not status.ready)
     if elsewhere := unavailable.where(lambda s: len(_others(s, node_ids)) == len(s.owners)):
         warnings.append(f"already unavailable: {pluralize(len(elsewhere), 'other shard')}; see `etcdmeta shard status`")
+    needed = [status.min_copies for status, _ in (at_risk or owned).kinds()] or [1]
     return StopCheck(
         ok=not (reasons or at_risk),
         nodes=sorted(node_ids),
-        min_copies=min_copies,
+        min_copies=min_copies or (max(needed) if at_risk else min(needed)),
         shards=len(owned),
         shards_at_risk=len(at_risk),
         examples=[status.shard_id for status in at_risk[:_MAX_SHARDS_NAMED]],
@@ -194,6 +198,8 @@ def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int], reports: 
         others = sorted(_others(status, node_ids), key=lambda owner: owner.node_id)
         cause = ", ".join(filter(None, (_describe_partner(owner, reports) for owner in others)))
         cause = cause or ("too few other nodes have a copy" if others else "no other node has a copy")
+        if 0 < _count_lasting_copies(_others(status, {*node_ids, *reports})) < status.min_copies:
+            cause += f", so reads would go on, but writes need {status.min_copies} copies"
         counts[cause] += number
         examples.setdefault(cause, status)
     for cause, number in islice(counts.items(), _MAX_CAUSES):

@@ -58,6 +58,7 @@ class TroubleKind(Enum):
     OLD_RELEASE = _WARNING, "too old for this cluster: {}", _ALWAYS
     HELD = _WARNING, "held after a restore: owners may lack points; plans, repair and retention wait", _ALWAYS
     SHARDS_UNAVAILABLE = _CRITICAL, "{} unavailable", _ALWAYS
+    SHARDS_UNWRITABLE = _CRITICAL, "{} can be read but not written"
     NODE_PROBLEM = _WARNING, "{}"  # `ReportedProblem.describe`
     REQUESTS_FAIL = _CRITICAL, "{} keep failing on {}"
 

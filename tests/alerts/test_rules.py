@@ -208,6 +208,7 @@ CASES = {
         ],
     ),
     "ShardsUnavailable": lasting("shards health=unavailable", 1, "shards health=degraded: 9"),
+    "ShardsUnwritable": lasting("troubled_shards trouble=shards-unwritable", 2),
     "ShardsDegraded": lasting("troubled_shards trouble=too-few-copies", 30),
     "TooFewNodes": lasting("troubled_shards trouble=too-few-nodes", 30),
     "CopyFailed": lasting("troubled_shards trouble=failed-copy", 30),

@@ -383,6 +383,13 @@ def kill_both_owners(scene: Scene) -> None:
     scene.kill(1, 2)
 
 
+def kill_two_of_three(scene: Scene) -> None:
+    scene.create()
+    scene.store.alter_policy("metrics", "autogen", replicas=3)
+    scene.store.finish_copy(1, 3, scene.store.begin_copy(1, 1, 3).last_attempt)
+    scene.kill(1, 2)
+
+
 def kill_one_owner(scene: Scene) -> None:
     scene.create()
     scene.kill(2)

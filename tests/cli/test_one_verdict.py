@@ -83,6 +83,7 @@ MAIN_ROWS = [
     Row("no-cluster", CRITICAL, do.mistype_cluster, "no cluster named", refused_by=[STATUS, PAGE], **ALWAYS),
     Row("all-nodes-down", CRITICAL, do.stop_only_node, "all nodes are down: n1", **ALWAYS),
     Row("shards-unavailable", CRITICAL, do.kill_both_owners, "1 shard unavailable", ["node-down"], **ALWAYS),
+    Row("shards-unwritable", CRITICAL, do.kill_two_of_three, "1 shard can be read but not written", ["node-down"]),
     Row("node-problem", WARNING, do.run_no_services, "no agent runs these services"),
     Row("node-problem", WARNING, do.break_retention, "keeps failing on n1: the service retention"),
     Row("node-problem", WARNING, do.refuse_retention, "keeps failing on n1: the service retention"),

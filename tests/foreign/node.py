@@ -287,9 +287,9 @@ class Node:
     def write_shard(self, used, group, shard, points, write):
         """Whether the points are acknowledged."""
         rows = tuple((p.time, series_key(p.measurement, p.tags).decode(), p.field, p.version, p.value) for p in points)
-        owners = self.write_set(shard)
+        owners, needed = self.write_set(shard), max(1, shard.min_copies)
         sends = {owner.node_id: self.begin_send(used, group, shard, owner, rows, write) for owner in owners}
-        self.await_sends(sends, [owner.node_id for owner in owners if owner.serves], write.deadline)
+        self.await_sends(sends, [owner.node_id for owner in owners if owner.serves], needed, write.deadline)
         stored = {node_id for node_id, send in sends.items() if send.is_stored}
         serving = [owner.node_id for owner in owners if owner.serves and owner.node_id in stored]
         failed = [(owner, self.find_fault(sends[owner.node_id])) for owner in owners if owner.node_id not in stored]
@@ -302,9 +302,9 @@ class Node:
                 if reason == "STALE_ROUTE" and ticket not in write.refused_tickets:
                     self.call_and_wait("CurrentVersion")
                     write.refused_tickets.add(ticket)
-                elif reason and serving:
+                elif reason and len(serving) >= needed:
                     self.mark(shard, owner, serving[0])
-        return bool(serving) and not failed
+        return len(serving) >= needed and not failed
 
     def begin_send(self, used, group, shard, owner, rows, write):
         """A send of an earlier round counts if it has the same token, and has not failed."""
@@ -323,9 +323,9 @@ class Node:
             peer_seconds = min(send.behind_since, now) - send.began_at
             self.progress[send.node_id] = Progress(now, self.progress[send.node_id].peer_seconds + peer_seconds)
 
-    def await_sends(self, sends, serving_ids, deadline):
+    def await_sends(self, sends, serving_ids, needed, deadline):
         while time.monotonic() < deadline:
-            if any(sends[node_id].is_stored for node_id in serving_ids):
+            if sum(sends[node_id].is_stored for node_id in serving_ids) >= needed:
                 for send in sends.values():
                     send.behind_since = min(send.behind_since, time.monotonic())
             awaited = [send.answer for send in sends.values() if not (send.answer.done() or self.is_overdue(send))]

@@ -11,9 +11,12 @@ from etcdmeta import errors
 from etcdmeta.agent import Limits
 from etcdmeta.agent.authorization import CertificateAuthorizer, Rules
 from etcdmeta.agent.tls import ServerCertificates
+from etcdmeta.commands.replication import MarkMissedWrites
 from etcdmeta.commands.restore import AnnounceRestore
 from etcdmeta.copies.grace_file import read_periods, write_periods
+from etcdmeta.model.entities import Liveness, NodeProblem
 from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.testing.stores import serve_agent
 from tests.agent.certs import Authority, client_credentials, write
@@ -76,6 +79,34 @@ def test_updates_lead_to_the_same_map_as_a_new_stream(etcd_store, stack, client,
     assert refusal(call, "CurrentVersion") is errors.ClusterRestored
     assert after(store.accept_restore()).held
     assert not followed.problem
+
+
+def test_the_map_has_the_copies_that_a_write_needs(etcd_store, stack, client):
+    store, call = etcd_store, client(stack.enter_context(serve_agent(etcd_store)))
+    for number in (1, 2, 3):
+        store.add_node(f"db-{number}:8088")
+    store.create_database("metrics", replicas=3)
+    store.create_shard_group("metrics", "", 0)
+    followed = ShardMap(None, stream := call("WatchShardMap"))
+
+    def after(_change):
+        nonlocal followed
+        while followed.version.revision < store.latest().revision:
+            followed = ShardMap(followed, stream)
+        return followed.shards[1].min_copies
+
+    assert after(store.execute(MarkMissedWrites(node_id=3, marks=((1, 0, 1),), reason="silent"))) == 2
+    assert after(store.alter_policy("metrics", "autogen", replicas=2)) == 1
+    assert after(store.alter_policy("metrics", "autogen", replicas=3)) == 2
+    assert after(store.cancel_copy(1, 3)) == 1
+
+    for node_id, problems in ((1, ()), (3, (NodeProblem(kind="unreachable", node_ids=(2,)),))):
+        record = encode_record(Liveness(node_id=node_id, instance=1, since=1, problems=problems))
+        put = Put(store.keyspace.absolute(keys.liveness(node_id)), record)
+        store.strategy.transact(Transaction((), (put,)), deadline=store.internal.deadline(None))
+    store.wait_for(lambda snapshot: snapshot.unreached_by(2))
+    call("MarkOwner", node_id=1, marks=[{"shard_id": 1, "stored_on": 2}], reason="silent")
+    assert store.read_consistent().shard(1).owner(1).serves  # node 2 is the one that is cut off
 
 
 def test_a_copy_survives_its_stream_and_ends_with_its_result(etcd_store, start_agent, client):

@@ -219,6 +219,19 @@ def test_a_deletion_that_fails_half_way_says_so_and_can_be_repeated(rig):
     assert failing.storage.times(shard.id) == []
 
 
+def test_a_deletion_needs_two_of_three_owners(rig):
+    shard = rig.create_shard(replicas=3, points=1)
+    node, *others = shard.owners
+    for other in others:
+        other.storage.fail("scan", OSError(), only_shard=shard.id)
+    with pytest.raises(errors.ShardUnavailable, match=r"(?s)nothing is deleted.*needs 2"):
+        delete(node, shard.database)
+    others[0].storage.before.clear()
+    delete(node, shard.database)
+    others[1].storage.before.clear()
+    assert list(node.read(shard.database)) == []
+
+
 @pytest.mark.long
 def test_a_repetition_covers_what_the_first_try_hides_from_its_count(rig):
     shard = rig.create_shard(replicas=2)

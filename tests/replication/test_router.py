@@ -131,6 +131,56 @@ def test_bad_points_are_named_and_mark_nobody(db):
     db.check()
 
 
+def reaching_only(db, node_id):
+    """The router of a node that is cut off from the others."""
+
+    def send(to, points):
+        if to.node_id != node_id:
+            raise ConnectionRefusedError
+        db.send(to, points)
+
+    return db.make_router(send=send)
+
+
+def fails_with(db, words, router=None):
+    """A write that only its timeout ends. On a busy machine, that can come before the owners' answers."""
+    for timeout in (0.2, 2, TIMEOUT):
+        if words in str(error := refused(db, router, timeout=timeout)):
+            return error.is_retryable
+    raise error
+
+
+@one_way
+def test_a_write_needs_two_of_three_owners(db):
+    _, two, three = db.create(nodes=3, replicas=3)
+    assert fails_with(db, "needs 2 serving owners (min_copies), and has reached 1", reaching_only(db, 3))
+    assert db.statuses() == ALL_ACTIVE | {3: "active"}
+
+    three.crash()
+    db.write()
+    two.crash()
+    db.write(min_copies=1)
+    assert db.statuses() == {1: "active", 2: "catching up", 3: "catching up"}
+    assert fails_with(db, "shard 1 has 1 serving owner")  # the marked ones still count
+
+    db.store.cancel_copy(1, 3)
+    db.write()
+    db.check()
+
+
+@one_way
+def test_of_two_owners_the_one_that_is_cut_off_does_not_get_the_shard(db):
+    db.create(nodes=2, replicas=2)
+    db.add_node()
+    db.set_live(1, 2)
+    db.set_live(3, missing=(2,))
+    assert fails_with(db, "node 3 reaches it, and does not reach node 2", reaching_only(db, 2))
+    assert db.statuses() == ALL_ACTIVE
+    db.write(reaching_only(db, 1))
+    assert db.statuses() == {1: "active", 2: "catching up"}
+    db.check()
+
+
 @pytest.mark.long
 @one_way
 def test_too_few_copies_acknowledge_nothing_and_mark_nobody(db):

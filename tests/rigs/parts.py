@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.model.durations import HOUR
-from etcdmeta.model.entities import Liveness
+from etcdmeta.model.entities import Liveness, NodeProblem
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import Delete, Put
@@ -112,13 +112,16 @@ class PartsRig:
         self.add_owner(shard_id, source, target)
         self.store.remove_owner(shard_id, source)
 
-    def set_live(self, *node_ids):
-        """As if the nodes had agents."""
+    def set_live(self, *node_ids, missing=()):
+        """As if the nodes had agents. They report that they cannot reach the ``missing`` ones."""
+        problems = (NodeProblem(kind="unreachable", node_ids=missing),) if missing else ()
         for node_id in node_ids:
             liveness = Liveness(
                 node_id=node_id, instance=1, since=1, host=f"n{node_id}:1", agent_address=f"a{node_id}:1"
             )
+            liveness = liveness.model_copy(update={"problems": problems})
             self._change_liveness(node_id, Put(keys.liveness(node_id), encode_record(liveness)))
+            self.store.wait_for(lambda now, wanted=liveness: now.liveness(wanted.node_id).problems == problems, TIMEOUT)
 
     def set_down(self, *node_ids):
         """As if the nodes had agents, and their leases had lapsed."""

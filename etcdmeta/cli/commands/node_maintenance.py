@@ -29,9 +29,12 @@ def ok_to_stop(
     session: CliSession,
     nodes: Nodes,
     wait: Annotated[bool, typer.Option("--wait", help="Wait until the answer is yes.")] = False,
-    min_copies: Annotated[int, typer.Option(metavar="N", help="Copies that each shard must keep.")] = 1,
+    min_copies: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="Copies that each shard must keep. By default, as many as its writes need."),
+    ] = None,
 ) -> int:
-    """Check that all shards stay served if these nodes stop."""
+    """Check that reads and writes go on if these nodes stop."""
     store = session.store(wait=not wait)  # The wait also outlasts an etcd that is away at its start.
     with _show_wait(session) as show:
         answer = maintenance.ok_to_stop(

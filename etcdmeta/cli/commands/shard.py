@@ -167,6 +167,8 @@ def format_shard_details(status: ShardStatus, snapshot: Snapshot) -> list[str]:
     if status.truncated_at is not None:
         fields.append(("Truncated", format_optional_time(status.truncated_at)))
     fields += [("Health", health), ("Ready", f"{status.ready} of {pluralize(status.wanted, 'owner')}")]
+    if not status.is_deleted:
+        fields.append(("Writes need", pluralize(status.min_copies, "serving owner")))
     owners = [_format_owner_details(status.shard_id, owner, snapshot) for owner in status.owners]
     fields += [("Owner", text) for text in owners or ["none"]]
     fields += [("Fencing token", str(status.last_attempt)), ("Revision", str(status.revision))]
