@@ -109,7 +109,8 @@ class DataNodeServicer:
 
     def MarkOwner(self, request, context):
         """Takes an owner that missed writes out of service until it has caught up. A mark that no longer applies is skipped,
-        and the last serving owner is never marked: only the map shows the result.
+        and so is one in favour of a node that is cut off. The last serving owner is never marked. Only the map shows the
+        result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
