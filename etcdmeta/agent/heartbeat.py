@@ -63,6 +63,7 @@ from etcdmeta.model.liveness_reports import (
     Urgency,
     has_other_problems,
     is_clock_answer,
+    is_first_contact,
     urgency_of_change,
 )
 from etcdmeta.model.report_schedule import Pace, ReportSchedule
@@ -461,7 +462,7 @@ class Heartbeat:
         urgency = urgency_of_change(stored, record)
         if urgency is Urgency.AT_ONCE:
             return Pace()
-        pause = self._ttl / 2
+        pause = 0.0 if is_first_contact(stored, record) else self._ttl / 2
         if has_other_problems(stored, record) or _pick_prompt_reports(stored) != _pick_prompt_reports(record):
             pause = min(pause, self._problem_interval)
         is_clock_old = bool(stored.clock) and now >= self._schedule.reported_at + MAX_UPDATE_INTERVAL_SECONDS

@@ -22,8 +22,9 @@ from etcdmeta.model.entities import DiskUsage, Node, RetentionPolicy, ShardGroup
 from etcdmeta.model.group_lengths import TimeRange, choose_time_range
 from etcdmeta.model.max_size import find_start_by_size
 from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched, count_owners_by_pool
+from etcdmeta.model.probes import find_unconfirmed_nodes
 from etcdmeta.model.retention import group_window, is_expired
-from etcdmeta.model.returning import find_returning_nodes
+from etcdmeta.model.returning import are_all_returning, find_returning_nodes
 from etcdmeta.model.shares import weight_of
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -297,7 +298,7 @@ def choose_new_owners(
 def _find_usable_nodes(
     snapshot: Snapshot, replicas: int, load: Mapping[int, int], now: int, unmatched: Unmatched
 ) -> dict[int, Zone]:
-    """Returns the zone of each joined node that is not down, impaired or full, or that the replicas need anyway."""
+    """Returns the zone of each joined node that is not down, impaired, unconfirmed or full, or that replicas need."""
     nodes = [node for node in snapshot.nodes() if node.takes_shards]
     zones = {node.id: node.zone() for node in nodes}
     capabilities = {node: snapshot.capabilities(node) for node in zones}
@@ -307,6 +308,8 @@ def _find_usable_nodes(
 
     usable = usable_nodes(zones, down, replicas, relative_load, unmatched=unmatched)
     usable = usable_nodes(usable, impaired, replicas, relative_load, unmatched=unmatched)
+    if not are_all_returning(snapshot, now):  # A node that has just returned is no worse than one that is expected.
+        usable = usable_nodes(usable, find_unconfirmed_nodes(snapshot), replicas, relative_load, unmatched=unmatched)
     usable = without_full_nodes(usable, _find_disks(snapshot, usable), replicas, unmatched)
     if unmatched:  # As in plans, a sound node comes before a matching one whose copies keep failing.
         usable = without_failing_nodes(usable, _find_failing_nodes(snapshot), replicas)

@@ -32,6 +32,7 @@ from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.dataplane.traffic.failing_requests import FailingRequests
 from etcdmeta.dataplane.traffic.load_meter import LoadMeter
 from etcdmeta.dataplane.wire.client import PeerClient
+from etcdmeta.dataplane.wire.first_contact import FirstContact
 from etcdmeta.dataplane.wire.port import Admit, NodePort
 from etcdmeta.dataplane.wire.reachability import Reachability
 from etcdmeta.errors import ConfigurationInvalid, ShardUnavailable, Unavailable, WaitTimedOut
@@ -96,6 +97,7 @@ class BaseNode(Agent):
         self._full_disk = FullDiskCheck(folder, self)
         self._unwritable_disk = UnwritableDiskCheck(folder, self)
         self._reachability: Reachability | None = None
+        self._first_contact: FirstContact | None = None
         self._load_meter = LoadMeter(times.load_window)
         self._serving: Any = None
         self._is_stopping = False
@@ -154,6 +156,8 @@ class BaseNode(Agent):
         await super()._start()
         await self._wait_until_seen_as_live()
         await self._start_serving(storage, certificates)
+        if self._first_contact is not None and self.fence() is not None:
+            await self._first_contact.wait()
 
     async def _wait_until_seen_as_live(self) -> None:
         """Waits until the node's own cache shows that it is live.
@@ -176,9 +180,14 @@ class BaseNode(Agent):
         # As long as the requests between nodes need no proof, they offer all points anyway, also with --insecure.
         rules = PortRules("admins", certificates is None, self._find_certificate_holders())
         server = self._make_port(certificates, self._make_authenticator(rules).admit)
+        server.on_peer = self._note_peer
         await server.start(host, port)
         self._parts.push_async_callback(server.stop)
         return certificates
+
+    def _note_peer(self, host: str) -> None:
+        if self._first_contact is not None and self._first_contact.note_request(host):
+            self._wake_heartbeat()
 
     async def _start_serving(self, storage: Any, certificates: ServerCertificates | None) -> None:
         assert self._gate_file is not None
@@ -188,6 +197,8 @@ class BaseNode(Agent):
         reachability = self._reachability = Reachability(self.store, self.node_id, engine.client, self._times)
         self._problems.add_source(reachability.find_problems)
         self._run_in_background("probing other nodes", reachability.run)
+        self._first_contact = FirstContact(self.store, self.node_id, engine.client, self._times)
+        self._run_in_background("probing new nodes", self._first_contact.run)
         self._run_in_background("probing the disk", partial(self._probe_disk, engine.storage_calls))
         self._run_in_background("watching the storage's writes", partial(self._watch_writes, engine.storage_calls))
         self._start_jobs(gate, engine.transfer, engine.searched_shards)
@@ -254,7 +265,10 @@ class BaseNode(Agent):
 
     def _report_probes(self) -> ProbeReport:
         """The results of probes. The port is open before the node is live, so even the first record has a report."""
-        return ProbeReport() if self._reachability is None else self._reachability.make_report()
+        return ProbeReport(
+            reached_node_ids=() if self._reachability is None else self._reachability.reached_ids,
+            awaits_peer=self._first_contact is None or self._first_contact.awaits_peer,
+        )
 
     def _note_storage_failure(self) -> None:
         self._full_disk.note_failure()

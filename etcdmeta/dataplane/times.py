@@ -63,5 +63,8 @@ class DataPlaneTimes(CopyTimes, AgentTimes):
     start_wait: float = 1.0
     """How long a request waits for a node that is starting. It is less than the time after which a router marks it."""
 
+    first_contact: float = 5.0
+    """How long the start waits until a peer has reached the node. A peer that only probes regularly needs so long."""
+
     drain: float = 1.0
     """How long running writes, and then copies, may take during the shutdown."""

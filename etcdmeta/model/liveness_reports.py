@@ -72,6 +72,11 @@ def _is_urgent_disk_change(stored: DiskUsage | None, new: DiskUsage | None) -> b
     return level_of(new) is DiskLevel.ABOVE_HIGH and new.revision > stored.revision
 
 
+def is_first_contact(stored: Liveness, new: Liveness) -> bool:
+    """Whether ``new`` is the first record to say that a peer has reached the node. New shards wait for that."""
+    return bool(stored.probes and new.probes and stored.probes.awaits_peer and not new.probes.awaits_peer)
+
+
 def is_clock_answer(stored: Liveness, new: Liveness) -> bool:
     """Whether ``new`` answers a further question about the clock, and has no news of a problem."""
     return _answered_revision(new) != _answered_revision(stored) and stored.has_same_problems(new)

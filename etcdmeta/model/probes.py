@@ -1,7 +1,7 @@
 """Which nodes probe each other, and which of them a report names ("Unreachable nodes" in schemas/README.md).
 
-Only the nodes with a `ProbeReport` take part. They form a ring in the order of their ids. No function here looks at all
-of them.
+Only the nodes with a `ProbeReport` take part. They form a ring in the order of their ids. Only `find_unconfirmed_nodes`
+looks at all of them.
 """
 
 from __future__ import annotations
@@ -30,6 +30,22 @@ def find_probed_nodes(snapshot: Snapshot, node_id: int) -> set[int]:
 def find_probers(snapshot: Snapshot, node_id: int) -> set[int]:
     """The nodes that have this one among their `find_probed_nodes`."""
     return _find_on_ring(snapshot, node_id, [-distance for distance in _list_distances(snapshot)])
+
+
+def awaits_peer(snapshot: Snapshot, node_id: int) -> bool:
+    """Whether the node is live, and no other node has reached its present process."""
+    record = snapshot.liveness(node_id)
+    return record is not None and record.probes is not None and record.probes.awaits_peer
+
+
+def find_unconfirmed_nodes(snapshot: Snapshot) -> set[int]:
+    """The nodes that get new shards last, because they await a peer.
+
+    Empty if they are most of the ring. Then a node has no peer, or all are just starting, or the probers are at fault.
+    """
+    ring = snapshot.tables.probing_node_ids
+    waiting = {node_id for node_id in ring if awaits_peer(snapshot, node_id)}
+    return waiting if 2 * len(waiting) <= len(ring) else set()
 
 
 def choose_sample(snapshot: Snapshot, node_id: int) -> set[int]:

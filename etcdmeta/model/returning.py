@@ -23,10 +23,18 @@ def find_longest_return(snapshot: Snapshot) -> int:
 
 
 def find_returning_nodes(snapshot: Snapshot, now: int) -> frozenset[int]:
-    """The nodes without a lease that are expected back in a moment. ``now``: nanoseconds since 1970.
+    """The nodes without a lease that are expected back in a moment. ``now``: nanoseconds since 1970."""
+    if not are_all_returning(snapshot, now):
+        return frozenset()
+    absent = (node for node in snapshot.nodes() if node.id not in snapshot.tables.liveness)
+    return frozenset(node.id for node in absent if _has_just_lapsed(node, now))
 
-    Empty as soon as one node has been live for `find_longest_return`: it proves that etcd could be reached for that
-    long. It is also empty when no further node has returned for `RETURN_TIME`.
+
+def are_all_returning(snapshot: Snapshot, now: int) -> bool:
+    """Whether all nodes are just getting their leases back.
+
+    False as soon as one node has been live for `find_longest_return`: it proves that etcd could be reached for that
+    long. It is also false when no further node has returned for `RETURN_TIME`.
     """
     longest = find_longest_return(snapshot)
     live = []
@@ -34,15 +42,12 @@ def find_returning_nodes(snapshot: Snapshot, now: int) -> frozenset[int]:
         if report is None or not _is_member(snapshot, report.node_id):
             continue
         if not (_was_live_before(snapshot, report, now) and _is_within(longest, report.since, now)):
-            return frozenset()
+            return False
         live.append(report)
-    if live and not any(_is_within(RETURN_TIME, report.since, now) for report in live):
-        return frozenset()
-    if not live and not all(node.reports_liveness for node in snapshot.nodes()):
-        # Some nodes have no agent, and so no lease. That the others are down does not point to an outage of etcd.
-        return frozenset()
-    absent = (node for node in snapshot.nodes() if node.id not in snapshot.tables.liveness)
-    return frozenset(node.id for node in absent if _has_just_lapsed(node, now))
+    if live:
+        return any(_is_within(RETURN_TIME, report.since, now) for report in live)
+    # If some nodes have no agent, and so no lease, that the others are down does not point to an outage of etcd.
+    return all(node.reports_liveness for node in snapshot.nodes())
 
 
 def _is_member(snapshot: Snapshot, node_id: int) -> bool:

@@ -28,6 +28,7 @@ from etcdmeta.model.entities import ZONE_LABEL, RetentionPolicy, Zone
 from etcdmeta.model.leftover_files_rules import find_discarded
 from etcdmeta.model.node_preferences import NodePreferences, TierLookup, Unmatched, count_owners_by_pool, list_ages
 from etcdmeta.model.plans import Move, PlanKind
+from etcdmeta.model.probes import find_unconfirmed_nodes
 from etcdmeta.model.shares import ROUNDING_ERROR, weight_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, REPLICA_STATUSES, SERVING_STATUSES, OwnerStatus, StoredOwnerStatus
@@ -145,7 +146,7 @@ class ClusterLayout:
     - ``reachable_nodes``: those of them that answer other nodes. Only their copies count; the others are lost.
     - ``target_nodes``: ids of the nodes that moves can go to: live, accepting new shards, and not in ``without``.
     - ``failing_nodes``: ids of the nodes whose copies keep failing, or did so recently.
-    - ``troubled_nodes``: ids of the targets that have an impairment. They are the last choice.
+    - ``troubled_nodes``: ids of the targets that have an impairment or await a peer. They are the last choice.
     - ``relieved_nodes``: ids of the nodes whose full disk a rebalance has relieved. Other targets are preferred.
     - ``gated_nodes``: ids of the nodes whose database uses the gate.
     - ``nodes_with_discarded``: by shard id, the nodes that cannot get the shard until they have deleted its files.
@@ -182,6 +183,7 @@ class ClusterLayout:
         }
         self.failing_nodes = {node.id for node in nodes if node.copies_failed_at}
         self.troubled_nodes = {node for node in self.target_nodes if not snapshot.capabilities(node).takes_new_shards}
+        self.troubled_nodes |= self.target_nodes & find_unconfirmed_nodes(snapshot)
         self.relieved_nodes = find_relieved_nodes(snapshot, ages_at)
         self.gated_nodes = {node.id for node in nodes if node.uses_gate}
         self.nodes_with_discarded = _find_nodes_with_discarded(snapshot)

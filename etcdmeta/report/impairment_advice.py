@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from etcdmeta.model.capabilities import Impairment
 from etcdmeta.model.entities import Node
 from etcdmeta.model.names import name_nodes
+from etcdmeta.model.probes import find_unconfirmed_nodes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.advice import Advice, show_nodes
 from etcdmeta.report.storage_advice import mend_storage, offer_drain
@@ -24,11 +25,15 @@ def advise_on_impaired_nodes(snapshot: Snapshot, node_ids: Sequence[int], now: i
 
 
 def advise_on_unreachable_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Advice]:
-    """Yield all ways out, or nothing if the node is not unreachable."""
-    if not snapshot.capabilities(node.id).is_unreachable:
-        return
-    yield _mend_network(snapshot, node)
-    yield from offer_drain(snapshot, node.id, now, "only if it stays unreachable")
+    """Yield all ways out, or nothing if other nodes reach this one."""
+    if snapshot.capabilities(node.id).is_unreachable:
+        yield _mend_network(snapshot, node)
+        yield from offer_drain(snapshot, node.id, now, "only if it stays unreachable")
+    elif node.id in find_unconfirmed_nodes(snapshot):
+        yield Advice(
+            remark=f"No other node has reached n{node.id} ({node.host}) since its start, so new shards avoid it. "
+            "If that lasts, check its firewall, its certificate and its --host."
+        )
 
 
 def _mend(snapshot: Snapshot, node: Node, now: int) -> Advice:

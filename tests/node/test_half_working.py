@@ -11,6 +11,7 @@ from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.dataplane.storage import full_disk
 from etcdmeta.dataplane.wire.reachability import Reachability
 from etcdmeta.errors import ShardUnavailable
+from etcdmeta.model.probes import find_unconfirmed_nodes
 from etcdmeta.node.wire.client import NodeClient
 from etcdmeta.report.node_problems import find_unreachable_nodes
 from tests.node.test_problems import SOON, wait_for_screen
@@ -135,14 +136,23 @@ def test_it_is_shown_and_catches_up_only_when_it_can_be_reached(rig, firewall, m
 
 
 def test_a_node_that_joins_under_a_wrong_address_gets_no_shards(rig, firewall):
-    first, second = rig.start_nodes(2)
-    wrong = rig.make_node()
+    def find_owners_of_new_group():
+        group = rig.store.create_shard_group(rig.create_database(replicas=1), "", NOW)
+        return {owner.node_id for shard in group.shards for owner in shard.owners}
+
+    rare = {"problem_look": 4 * TIMEOUT}  # no regular probe comes in this test
+    first, second = (rig.start_nodes(1, times=patient_times(**rare, first_contact=TIMEOUT))[0] for _ in range(2))
+    assert find_owners_of_new_group() == {first.node_id, second.node_id}
+    wrong = rig.make_node(times=patient_times(**rare, first_contact=0))
     firewall.block_port(wrong)
     wrong.start()
-    wait_until_unreachable(rig, wrong)
-    database = rig.create_database(replicas=1)
-    first.write(database, make_points(5), timeout=TIMEOUT)
-    assert rig.store.read_consistent().owner_counts().keys() == {first.node_id, second.node_id}
+    assert not wrong._first_contact.note_request(first.config.host)  # as if that address led to it
+    assert find_owners_of_new_group() == {first.node_id, second.node_id}
+    assert "new shards avoid it" in rig.do(f"node show {wrong.node_id}")
+
+    firewall.open()
+    rig.wait_for(lambda now: not find_unconfirmed_nodes(now))
+    assert find_owners_of_new_group() == {first.node_id, second.node_id, wrong.node_id}
 
 
 @pytest.mark.long

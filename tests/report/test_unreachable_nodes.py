@@ -35,9 +35,9 @@ from tests.report.test_damage import change_node, explain, gated, view_of
 from tests.report.test_shard_advice import BY_HAND, behind, plan, planned, suggest
 
 
-def make_record(node_id, *missed, reached=(), uses_port=True, **fields):
+def make_record(node_id, *missed, reached=(), uses_port=True, awaits_peer=False, **fields):
     report = NodeProblem(kind="unreachable", detail="why", since=NOW - 5 * MINUTE, node_ids=missed, **fields)
-    probes = ProbeReport(reached_node_ids=reached) if uses_port else None
+    probes = ProbeReport(reached_node_ids=reached, awaits_peer=awaits_peer) if uses_port else None
     return Liveness(node_id=node_id, instance=1, since=1, problems=(report,) if missed else (), probes=probes)
 
 
@@ -275,6 +275,34 @@ def test_it_is_the_last_choice_for_a_new_group_and_as_a_target():
     assert sorted(*choose_new_owners(cluster.snapshot(), 4, 0, {}, NOW)) == [1, 2, 3, 4]
     assert plan_decommission(cluster.snapshot(), [1]).moves == (Move(1, 1, 4),)
     assert plan_decommission(change_node(cluster, 4, state="draining").snapshot(), [1]).moves == (Move(1, 1, 3),)
+
+
+@pytest.mark.parametrize(
+    ("probing", "waiting", "replicas", "chosen"),
+    [
+        ((1, 2, 3, 4), {3}, 1, {1, 2, 4}),
+        ((1, 2, 3, 4), {3}, 4, {1, 2, 3, 4}),
+        ((2, 3), {3}, 1, {1, 2, 4}),
+        ((3,), {3}, 1, {1, 2, 3, 4}),  # no peer can confirm it
+        ((1, 2, 3, 4), {2, 3, 4}, 1, {1, 2, 3, 4}),  # all are just starting
+    ],
+)
+def test_a_node_that_awaits_a_peer_is_chosen_last(probing, waiting, replicas, chosen):
+    cluster = gated(owner(1), owner(2))
+    for node_id in range(1, 5):
+        report(cluster, node_id, uses_port=node_id in probing, awaits_peer=node_id in waiting)
+    assert set().union(*choose_new_owners(cluster.snapshot(), replicas, 0, {}, NOW)) == chosen
+    if chosen == {1, 2, 4}:
+        assert plan_decommission(cluster.snapshot(), [1]).moves == (Move(1, 1, 4),)
+
+
+def test_it_is_not_avoided_while_all_nodes_return():
+    cluster = make_cluster(3)
+    for node_id in (1, 2, 3):
+        record = make_record(node_id, awaits_peer=node_id == 3)
+        cluster.put(keys.liveness(node_id), record.model_copy(update={"since": NOW, "interruptions": (NOW,)}))
+    assert len(choose_new_owners(cluster.snapshot(), 1, 0, {}, NOW)) == 3
+    assert len(choose_new_owners(cluster.snapshot(), 1, 0, {}, NOW + MINUTE)) == 2
 
 
 def test_it_is_the_last_choice_as_a_source():

@@ -81,6 +81,8 @@ class NodePort(ABC, Generic[Shards]):
     ) -> None:
         node_routes = self._list_node_routes()
         self.node_paths = frozenset(route.path for route in node_routes)
+        self.on_peer: Callable[[str], None] = lambda _host: None
+        """Gets the header ``Host`` of each request of a node that has been admitted."""
         self._count_error_answer = count_error_answer
         self._wait_for_shards = wait_for_shards
         self._certificates = certificates
@@ -176,6 +178,7 @@ class NodePort(ABC, Generic[Shards]):
             return encode_refusal(error)
         if is_for_nodes:
             self._listener.note_peer(request)
+            self.on_peer(request.host)
         try:
             return await handler(request)
         except EtcdMetaError as error:

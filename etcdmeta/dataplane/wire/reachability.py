@@ -14,7 +14,7 @@ from typing import NamedTuple
 from etcdmeta import clock
 from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.dataplane.wire.client import PeerClient
-from etcdmeta.model.entities import NodeProblem, NodeProblemKind, ProbeReport
+from etcdmeta.model.entities import NodeProblem, NodeProblemKind
 from etcdmeta.model.probes import SAMPLE_SIZE, choose_named, choose_sample, find_probed_nodes, is_widespread
 from etcdmeta.store import MetaStore
 
@@ -56,9 +56,10 @@ class Reachability:
                 is_widespread=misses_many,
             )
 
-    def make_report(self) -> ProbeReport:
-        """Any thread may call this."""
-        return ProbeReport(reached_node_ids=self._findings.reached_ids)
+    @property
+    def reached_ids(self) -> tuple[int, ...]:
+        """See `ProbeReport`. Any thread may read this."""
+        return self._findings.reached_ids
 
     async def run(self) -> None:
         """Runs on the client's event loop, until it is cancelled."""
