@@ -12,7 +12,9 @@ from etcdmeta.commands.replication import BeginCatchUp
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copy_requests import RequestedCopies, RequestedCopy
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
+from etcdmeta.copies.mark_pauses import MarkPauses
 from etcdmeta.copies.retries import Retries
+from etcdmeta.errors import NotFound
 from etcdmeta.model.catch_up import LocalFacts, NoCatchUp, why_no_catch_up, why_node_waits
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -68,6 +70,7 @@ class CatchingUp(NodeJob):
 
         The circumstances are the owner's attempt whose failure the node has seen last.
         """
+        self._marks = MarkPauses(context.node_id, times)
         self._turn = _Turn(shard_id=0, ends_at=0.0)
         self._turn_seconds = times.longest_retry / 2
         self._announce_at = 0.0
@@ -116,21 +119,27 @@ class CatchingUp(NodeJob):
             return None  # a busy node is asked at each report of progress, and can have 100,000 waiting shards
         waiting = [copy for copy in self.failed.find_all() if copy.is_catch_up]
         self._update_pauses(waiting, running, now)
+        self._marks.update(waiting, running, now)
         failing = {copy.shard.id for copy in waiting if copy.owner(node_id).keeps_failing}
         is_turn_taken = self._turn.shard_id in failing | running and now < self._turn.ends_at
         damaged, being_written = context.damaged_shards(), context.count_writes()
         reasons: dict[int, NoCatchUp] = {}
         for copy in sorted(waiting, key=lambda copy: _find_place(copy, keeps_failing=copy.shard.id in failing)):
             shard_id = copy.shard.id
+            is_pausing = self._tries.is_pausing(shard_id, now) or self._marks.is_pausing(shard_id, now)
+            if is_pausing and self._marks.has_paused_briefly(shard_id, now):
+                is_pausing = not _refuses_writes(snapshot, copy)
             local = LocalFacts(
                 is_busy=is_busy,
                 has_damaged_parts=shard_id in damaged,
                 is_others_turn=is_turn_taken and shard_id in failing,
-                is_pausing=self._tries.is_pausing(shard_id, now) or shard_id in being_written,
+                is_marked_often=is_pausing and self._marks.is_pausing(shard_id, now),
+                is_pausing=is_pausing or shard_id in being_written,
             )
             reason = why_no_catch_up(snapshot, copy.shard, copy.owner(node_id), local)
             if reason is None:
                 self._tries.note_failure(shard_id, now, circumstances=copy.attempt)
+                self._marks.note_try(shard_id)
                 if shard_id in failing:
                     self._turn = _Turn(shard_id, ends_at=now + self._turn_seconds)
                 return BeginCatchUp(shard_id=shard_id, source=_choose_source(snapshot, copy), target=node_id)
@@ -150,6 +159,15 @@ class CatchingUp(NodeJob):
             if last_try is not None and last_try.circumstances != copy.attempt:
                 self._tries.restart_pause(copy.shard.id, now, circumstances=copy.attempt)
         self._tries.keep_only(lambda shard_id, retry: shard_id in running or now < retry.due_at + self._tries.longest)
+
+
+def _refuses_writes(snapshot: Snapshot, copy: RequestedCopy) -> bool:
+    """Whether too few owners serve the shard for a write that names no ``min_copies``."""
+    try:
+        replicas = snapshot.policy_of(copy.group).replicas
+    except NotFound:
+        return False  # the copy is from another snapshot
+    return len(copy.shard.serving_owners(snapshot)) < copy.shard.min_copies(replicas)
 
 
 def _find_place(copy: RequestedCopy, *, keeps_failing: bool) -> _Place:

@@ -20,6 +20,12 @@ class CopyTimes:
     longest_retry: float = 60.0
     """The longest pause before a shard is copied or salvaged again, which can cost much and fail in the same way."""
 
+    urgent_retry: float = 2.0
+    """The longest pause after a mark for slowness, at a shard that refuses writes for lack of serving owners."""
+
+    quiet_per_level: float = 30.0
+    """The quiet time in which the pause after such a mark shrinks to a quarter. See `MarkPauses`."""
+
     link_outage: float = 10.0
     """For how long after its last progress a copy tries to connect again before that counts as a failure."""
 

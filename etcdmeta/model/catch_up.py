@@ -13,6 +13,10 @@ from etcdmeta.model.states import OwnerStatus
 
 NO_ANSWER = "missed writes (no answer)"
 """The reason of a mark if the owner was silent, or could not be reached. It is stored, so it must not change."""
+STORES_NOTHING = "missed writes (stores nothing)"
+FAR_BEHIND = "missed writes (far behind)"
+SLOW_OWNER_REASONS = frozenset({NO_ANSWER, STORES_NOTHING, FAR_BEHIND})
+"""The reasons of the marks that an overloaded node gets."""
 
 
 class NoCatchUp(StrEnum):
@@ -35,6 +39,7 @@ class NoCatchUp(StrEnum):
     NO_GATE = "its database does not use the gate"
     DAMAGED_PARTS = "its node must first remove the damaged parts"
     OTHERS_TURN = "its copies keep failing, and take turns with those of other shards"
+    MARKED_OFTEN = "its node was marked again and again, and pauses so as not to add to its load"
     PAUSE = "its node pauses after the last try"
 
 
@@ -57,6 +62,7 @@ class LocalFacts(NamedTuple):
     is_busy: bool = False
     has_damaged_parts: bool = False
     is_others_turn: bool = False
+    is_marked_often: bool = False
     is_pausing: bool = False
 
 
@@ -89,6 +95,8 @@ def why_no_catch_up(
         return NoCatchUp.DAMAGED_PARTS
     if local.is_others_turn:
         return NoCatchUp.OTHERS_TURN
+    if local.is_marked_often:
+        return NoCatchUp.MARKED_OFTEN
     return NoCatchUp.PAUSE if local.is_pausing else None
 
 

@@ -17,7 +17,7 @@ from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.replication import Mark
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.backoff import backoff_delay
-from etcdmeta.model.catch_up import NO_ANSWER
+from etcdmeta.model.catch_up import FAR_BEHIND, NO_ANSWER, STORES_NOTHING
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.routing import AnySeries, MissingGroup, Route
 from etcdmeta.model.snapshot import PolicyView, Snapshot
@@ -263,9 +263,9 @@ class Write(Generic[P]):
         lateness = self._monitor.find_lateness(send)
         if lateness is Lateness.SILENT:
             self._monitor.on_silence(send, self._snapshot)
-            return "missed writes (stores nothing)" if send.refusals else NO_ANSWER
+            return STORES_NOTHING if send.refusals else NO_ANSWER
         if lateness is Lateness.FAR_BEHIND:
-            return "missed writes (far behind)"
+            return FAR_BEHIND
         if send.error is None:
             return ""
         return describe_failed_send(send.error)
