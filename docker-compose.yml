@@ -9,7 +9,7 @@
 #
 # When `docker compose ps` shows the nodes as healthy, create a database, write to one node and read from another:
 #
-#   docker compose exec agent-1 etcdmeta db create weather --replicas 2
+#   docker compose exec agent-1 etcdmeta db create weather
 #   curl -i 'http://localhost:18088/write?db=weather' --data-binary 'air,city=Oslo temperature=3.5'
 #   curl 'http://localhost:28088/read?db=weather'
 #

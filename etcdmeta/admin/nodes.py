@@ -16,6 +16,7 @@ from etcdmeta.commands.hold import require_not_held
 from etcdmeta.commands.node import DrainNode, UndrainNode
 from etcdmeta.commands.plan import AbortPlan
 from etcdmeta.errors import InvalidInput, NodeOwnsShards, NodeUnavailable
+from etcdmeta.model.auto_replicas import warn_of_fewer_replicas
 from etcdmeta.model.entities import ZONE_LABEL, Node
 from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import pluralize
@@ -71,7 +72,9 @@ class NodeChange:
 
     @property
     def needs_new_plan(self) -> bool:
-        return self.draft is not None and (self.removes or bool(self.draft.moves))
+        # A plan drains all nodes in one transaction. One after the other, the first ones would lower the replicas.
+        is_atomic = bool(warn_of_fewer_replicas(self.snapshot, self.node_ids[:-1]))
+        return self.draft is not None and (self.removes or bool(self.draft.moves) or is_atomic)
 
     def review(self) -> tuple[str, list[str]]:
         """Return a sentence about what will happen, and warnings, such as which data is lost."""
@@ -79,6 +82,7 @@ class NodeChange:
         of_drops = warn_of_unconfirmed_drops(self.snapshot, self.node_ids[0]) if self.removes else []
         if plan is None:
             warnings = of_drops + _describe_forced_removal(self.snapshot, self.node_ids[0], self.allow_last)
+            warnings += warn_of_fewer_replicas(self.snapshot, self.node_ids)
             return self.question, warnings + describe_removed_files(self.snapshot, self.node_ids)
         text, warnings = review_plan(self.snapshot, plan, self.question)
         if self.draft is not None and self.draft.left_out:
@@ -205,7 +209,8 @@ def prepare_drain(
     if plan := _find_plan(snapshot, PlanKind.DECOMMISSION, node_ids, remove=False):
         return change(plan=plan)
     draft = plan_decommission(snapshot, node_ids, zone_label=zone_label, now=time.time_ns())
-    return change(draft=draft, question=_last_nodes_question(snapshot, node_ids))
+    of_replicas = [] if draft.moves else warn_of_fewer_replicas(snapshot, node_ids)  # A plan is confirmed in any case.
+    return change(draft=draft, question=_last_nodes_question(snapshot, node_ids) or "".join(of_replicas))
 
 
 def prepare_rest(change: NodeChange, timeout: float | None) -> NodeChange | None:
@@ -304,8 +309,9 @@ def prepare_remove(
             rule="a node can be removed when it owns no shards in live groups",
             remedy=_wait_for_plans(snapshot, draft) or "; ".join(steps),
         )
-    moved = f"{pluralize(len(draft.moves), 'shard')} {'is' if len(draft.moves) == 1 else 'are'} moved to other nodes"
-    question = f"this removes node {record.id} ({record.host}) for good, after {moved}"
+    question = f"this removes node {record.id} ({record.host}) for good"
+    if moved := sum(bool(move.to_node) for move in draft.moves):
+        question += f", after {pluralize(moved, 'shard')} {'is' if moved == 1 else 'are'} moved to other nodes"
     return change(draft=draft, question=question)
 
 

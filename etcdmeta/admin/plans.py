@@ -25,6 +25,7 @@ from etcdmeta.report.leftover_notices import describe_plan_files
 from etcdmeta.report.plan_review import find_plan_obstacles, review_plan
 from etcdmeta.report.plan_view import resume_command
 from etcdmeta.services.follow_up import find_follow_ups, start_follow_up
+from etcdmeta.services.replicas import adjust_replicas
 from etcdmeta.store import MetaStore
 from etcdmeta.store.preparation import before_commit
 
@@ -88,6 +89,8 @@ class PlanRun:
         if plan.state != PlanState.RUNNING:
             started = store.start_plan(plan.id, timeout=operator.seconds_left(), wait_for_space=wait_for_space)
             self.notices = started.notices
+        if plan.subjects:  # The start has room for only so many policies, and no agent may do the rest.
+            adjust_replicas(store, timeout=operator.seconds_left())
         for follow_up in find_follow_ups(store.latest(), plan):
             if follow_up.state == PlanState.PAUSED:
                 store.start_plan(follow_up.id, timeout=operator.seconds_left())

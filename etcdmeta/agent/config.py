@@ -24,6 +24,7 @@ from etcdmeta.services.ledger import LedgerService
 from etcdmeta.services.plans import PlanService
 from etcdmeta.services.precreation import PrecreationService
 from etcdmeta.services.repair import RepairService
+from etcdmeta.services.replicas import ReplicasService
 from etcdmeta.services.retention import RetentionService
 from etcdmeta.services.stuck import StuckCopyService
 from etcdmeta.services.tiering import TieringService
@@ -347,6 +348,7 @@ SERVICE_CLASSES: Mapping[str, Callable[[], ClusterService]] = MappingProxyType(
         "ledger": LedgerService,
         "downtime": DowntimeService,
         "tiering": TieringService,
+        "replicas": ReplicasService,
         REPAIR_SERVICE: RepairService,
     }
 )

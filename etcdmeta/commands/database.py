@@ -22,15 +22,12 @@ from etcdmeta.records.codec import encode_name_ref, encode_record
 DEFAULT_POLICY_NAME: Final = "autogen"
 """The name of a new database's policy, as in InfluxDB 1.0 and later."""
 
-DEFAULT_REPLICAS: Final = 1
-"""The same as on a single InfluxDB 1.x server."""
-
 
 class CreateDatabase(Command):
     """Creates a database and its default retention policy.
 
-    Options that are None have defaults: the policy is called ``autogen``, keeps data forever and has one replica, and
-    the length of its shard groups follows from its duration. For ``shards_per_group``, ``shard_size``, ``max_size``,
+    Options that are None have defaults: the policy is called ``autogen``, keeps data forever, and the length of its
+    shard groups follows from its duration. For ``replicas``, ``shards_per_group``, ``shard_size``, ``max_size``,
     ``node_selector``, ``move_after`` and ``move_to``, see `CreatePolicy`.
 
     If the database exists, nothing changes. If an option differs from the existing default policy, the command fails.
@@ -64,9 +61,10 @@ class CreateDatabase(Command):
         check_name(self.name, "database")
         policy_name = DEFAULT_POLICY_NAME if self.policy is None else self.policy
         policy = new_policy(
+            context.snapshot,
             policy_name,
             FOREVER if self.duration is None else self.duration,
-            DEFAULT_REPLICAS if self.replicas is None else self.replicas,
+            self.replicas,
             self.group_duration,
             self.shards_per_group or 0,
             self.shard_size or 0,

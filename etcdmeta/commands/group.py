@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+from etcdmeta.commands.auto_replicas import adjust_for_new_group
 from etcdmeta.commands.base import (
     Command,
     CommandContext,
@@ -51,8 +52,8 @@ class CreateShardGroup(Command):
     creates it, and all get the same ``group_id``.
 
     Compares: ``mod(rp/P/info)``; the groups that could overlap (see `add_group`); ``mod(node/N)`` of each owner; for
-    the default policy also ``mod(db/D/info)``.
-    Writes: ``group``.
+    the default policy also ``mod(db/D/info)``; for replicas that follow fewer than three nodes, that none changed.
+    Writes: ``group``; ``rp/P/info`` if such replicas are outdated.
     Result: ``group_id``.
     Errors: `DatabaseNotFound`, `PolicyNotFound`, `InvalidTime`, `NodesRequired`, `RecordUnreadable`.
     Source: InfluxDB 1.x, CreateShardGroup.
@@ -217,12 +218,13 @@ def add_group(
             rule="a shard group needs at least one node that is joined and not draining",
             remedy="add a node; `etcdmeta node join --help` shows how",
         )
-    owners = chooser.choose(policy.record, is_old=False)
+    record = adjust_for_new_group(builder, snapshot, policy.record)
+    owners = chooser.choose(record, is_old=False)
     gap = TimeRange(free.start, free.end)
     chosen = choose_time_range(policy, gap, time, now=context.now, shard_count=len(owners), is_successor=is_successor)
     is_old = policy.record.is_old(chosen.end, context.now)
     if is_old:  # The range stays valid, because the number of shards decides only the length of a group to come.
-        owners = chooser.choose(policy.record, is_old=True)
+        owners = chooser.choose(record, is_old=True)
     chooser.count(policy.record, owners, is_old=is_old)
     ids = context.ids.take(group=1, shard=len(owners))
     fields: dict[str, Any] = {

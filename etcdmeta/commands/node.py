@@ -1,6 +1,7 @@
 """Commands for database nodes: add, update, label, weight, drain and remove them.
 
-A node with an agent joins with `etcdmeta.commands.join`.
+A node with an agent joins with `etcdmeta.commands.join`. A command that changes which nodes take shards also has the
+compares and writes of `AdjustReplicas`, and a notice if policies get fewer replicas.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import Annotated, Any, ClassVar
 
 from pydantic import BeforeValidator, Field
 
+from etcdmeta.commands.auto_replicas import follow_node_states
 from etcdmeta.commands.base import (
     Command,
     CommandContext,
@@ -195,6 +197,7 @@ class UpdateNode(Command):
             return unchanged(f"node {node.id} already has these settings", result)
         builder.update(keys.node(node.id), node, **update)
         notices = describe_new_labels(snapshot, node, update.get("labels", node.labels), context.now)
+        notices += follow_node_states(builder, snapshot, {node.id: update.get("state", node.state)})
         return builder.build(f"changed {', '.join(sorted(update))} of node {node.id}", result, notices=notices)
 
 
@@ -364,7 +367,8 @@ class DrainNode(Command):
         builder = TransactionBuilder()
         set_node_state(builder, node, NodeState.DRAINING)
         summary = f"node {node.id} ({node.host}) is draining and gets no new shards{_format_reason(self.reason)}"
-        return builder.build(summary, result)
+        notices = follow_node_states(builder, context.snapshot, {node.id: NodeState.DRAINING})
+        return builder.build(summary, result, notices=notices)
 
 
 class UndrainNode(Command):
@@ -411,6 +415,7 @@ class UndrainNode(Command):
                 )
         builder = TransactionBuilder().require_unchanged_range(*keys.PLANS_RANGE, snapshot.revision)
         set_node_state(builder, node, NodeState.JOINED)
+        follow_node_states(builder, snapshot, {node.id: NodeState.JOINED})
         before = "draining" if node.state == NodeState.DRAINING else "being removed"
         summary = f"node {node.id} ({node.host}) gets new shards again; it was {before}{_format_reason(self.reason)}"
         return builder.build(summary, result)
@@ -453,7 +458,8 @@ class BeginNodeRemoval(Command):
             return unchanged(f"node {node.id} is already {node.state}", result)
         builder = TransactionBuilder()
         set_node_state(builder, node, NodeState.REMOVING)
-        return builder.build(f"node {node.id} ({node.host}) is being removed", result)
+        notices = follow_node_states(builder, context.snapshot, {node.id: NodeState.REMOVING})
+        return builder.build(f"node {node.id} ({node.host}) is being removed", result, notices=notices)
 
 
 class FinishNodeRemoval(Command):
@@ -558,6 +564,7 @@ def add_node(context: CommandContext, node: Node, cluster_id: int, epoch: int, *
         cluster_id = snapshot.cluster.cluster_id
     node = node.model_copy(update={"id": context.ids.take(node=1)["node"][0]})
     builder.create(node)
+    follow_node_states(builder, snapshot, {node.id: node.state})
     exclude_other_spellings(builder, snapshot, node.id, node.host)
     if node.identity_hash:
         claim_identity(builder, node.identity_hash, node.id)

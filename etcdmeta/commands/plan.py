@@ -5,6 +5,7 @@ the service ``plans`` (`etcdmeta.services.applier`) runs `AdvanceMove` for one m
 the end. `etcdmeta.model.plans` has the table of a plan's states, `etcdmeta.model.moves` the steps of a move.
 
 While the cluster is held after a restore, `StartPlan`, `AdvanceMove` and `FinishPlan` raise `ClusterHeld`.
+`StartPlan` and `AbortPlan` change the states of nodes, so they also have the compares and writes of `AdjustReplicas`.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any, ClassVar, Final
 
 from pydantic import Field
 
+from etcdmeta.commands.auto_replicas import follow_node_states
 from etcdmeta.commands.base import (
     Command,
     CommandContext,
@@ -392,13 +394,14 @@ class StartPlan(Command):
                 builder.require_mod_revision(keys.node(node.id), node.mod_revision)
             else:
                 set_node_state(builder, node, state)
+        new_states = {node.id: state for node, state in _unremoved_nodes(snapshot, states)}
+        of_replicas = follow_node_states(builder, snapshot, new_states)
         transaction = _change_state(builder, plan, PlanState.RUNNING, context.now, prior_states=prior)
         ungated = find_ungated_copies(snapshot, moves, context.now)
         of_selectors = describe_plan_selectors(snapshot, moves, plan.subjects, context.now)
         of_undo = describe_undo_of_tiering(snapshot, plan.undoes, context.now)
-        return replace(
-            transaction, notices=(*ungated.warnings, *of_selectors, *of_undo), lasting=_is_kept_in_ledger(plan)
-        )
+        notices = (*of_replicas, *ungated.warnings, *of_selectors, *of_undo)
+        return replace(transaction, notices=notices, lasting=_is_kept_in_ledger(plan))
 
 
 class PausePlan(Command):
@@ -450,14 +453,16 @@ class AbortPlan(Command):
             return unchanged(f"plan {plan.id} is already {plan.state}", _result(plan))
         after = PlanState.ABORTING if plan.is_active else PlanState.ABORTED
         check_plan_transition(plan, after)
-        builder = TransactionBuilder()
+        builder, restored = TransactionBuilder(), {}
         for node, state in _unremoved_nodes(snapshot, node_states_while_active(snapshot, plan)):
             before = plan.prior_states.get(node.id)
             if before is not None and node.state == state != before:
                 set_node_state(builder, node, before)
+                restored[node.id] = before
+        of_replicas = follow_node_states(builder, snapshot, restored)
         transaction = _change_state(builder, plan, after, context.now, note=self.reason)
         notices = describe_return_of_moves(snapshot, plan, context.now)
-        return replace(transaction, notices=tuple(notices), lasting=_is_kept_in_ledger(plan))
+        return replace(transaction, notices=(*of_replicas, *notices), lasting=_is_kept_in_ledger(plan))
 
 
 _MAX_SUBJECTS_WITH_REPORTS = 16

@@ -14,6 +14,7 @@ from etcdmeta.commands.node_selector_notices import describe_node_selector
 from etcdmeta.commands.shard_size_notices import describe_accepted_shards, describe_shard_size
 from etcdmeta.commands.tiering_notices import describe_tiering
 from etcdmeta.errors import InvalidInput, PolicyExists, ReplicationFactorTooLow
+from etcdmeta.model.auto_replicas import DEFAULT_REPLICAS, count_auto_replicas, describe_auto_replicas
 from etcdmeta.model.byte_sizes import MAX_SIZE, describe_size_setting, to_size_setting
 from etcdmeta.model.durations import Duration, require_duration_unit
 from etcdmeta.model.entities import RetentionPolicy
@@ -23,7 +24,7 @@ from etcdmeta.model.node_selector import NodeSelector
 from etcdmeta.model.retention import FOREVER, check_durations, normalise_group_duration
 from etcdmeta.model.shard_growth import list_oversized
 from etcdmeta.model.shares import MAX_OWNERS_PER_GROUP, MAX_SHARDS_PER_GROUP
-from etcdmeta.model.snapshot import DatabaseView, PolicyView
+from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.tiering import format_move_after
 from etcdmeta.model.times import MAX_TIME, format_time
 from etcdmeta.quoting import quote_arguments
@@ -45,6 +46,9 @@ class CreatePolicy(Command):
 
     If the same policy exists, nothing changes. If a policy with this name but other settings exists, the command fails.
     It also fails if the policy exists and ``default`` is set, but another policy is the default.
+
+    ``replicas``: the copies of each shard. None lets the number follow the nodes, up to three
+    (`etcdmeta.model.auto_replicas`), and matches any number in an existing policy.
 
     ``shards_per_group``: the number of shards in each new group; 0 leaves it to placement. None means 0 for a new
     policy, and matches any number in an existing one, because InfluxQL and older programs cannot name it.
@@ -77,7 +81,7 @@ class CreatePolicy(Command):
     database: str
     name: str
     duration: Annotated[Duration, BeforeValidator(require_duration_unit)]
-    replicas: int
+    replicas: int | None = None
     group_duration: DurationSetting = None
     default: bool = False
     shards_per_group: int | None = None
@@ -90,6 +94,7 @@ class CreatePolicy(Command):
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         policy = new_policy(
+            context.snapshot,
             self.name,
             self.duration,
             self.replicas,
@@ -129,14 +134,18 @@ class CreatePolicy(Command):
     def _check_existing(self, existing: PolicyView, policy: RetentionPolicy) -> PreparedTransaction:
         """Raises `PolicyExists` if the existing policy is not what this command asks for."""
         has_other_options = (
-            self.shards_per_group not in (None, existing.shards_per_group)
+            self.replicas not in (None, existing.replicas)
+            or self.shards_per_group not in (None, existing.shards_per_group)
             or self.shard_size not in (None, existing.shard_size)
             or self.max_size not in (None, existing.max_size)
             or self.node_selector not in (None, existing.node_selector)
             or self.move_after not in (None, existing.move_after)
             or self.move_to not in (None, existing.move_to)
         )
-        if has_other_options or _settings(existing.record) != _settings(policy):
+        if has_other_options or (existing.duration, existing.group_duration) != (
+            policy.duration,
+            policy.group_duration,
+        ):
             raise PolicyExists(
                 f"policy {describe_policy(existing.record)} already exists in database {self.database!r}",
                 value=self.name,
@@ -166,6 +175,7 @@ class AlterPolicy(Command):
     off. It moves no shard. A ``move_after`` of 0, or an empty ``move_to``, turns off both. With them, the service
     ``tiering`` moves the old shards. Each change ends the warning of shards that are far above the shard size, and so
     does the same ``shard_size``. For ``force``, and what a new name or default compares, also see `CreatePolicy`.
+    Any ``replicas``, also the present number, stays when nodes join or leave.
 
     Compares: ``mod(rp/P/info)``; for a new name ``mod(name/E1)`` and ``create(name/E2)=0``; for a new default
     ``mod(db/D/info)``.
@@ -204,6 +214,8 @@ class AlterPolicy(Command):
         update = self._changed_settings(policy.record)
         if self.shard_size and list_oversized(policy):
             update["shard_size"] = self.shard_size  # Even if it is the same, because the write accepts those shards.
+        if self.replicas is not None and policy.record.has_auto_replicas:
+            update["replicas"] = self.replicas  # Even if it is the same, because it stops following the nodes.
         if self.new_name is not None and self.new_name != self.name:
             self._rename(builder, policy, self.new_name)
             update["name"] = self.new_name
@@ -219,7 +231,8 @@ class AlterPolicy(Command):
         if not changed:
             return unchanged(f"policy {self.name!r} already has these settings", result)
         if update:
-            builder.update(keys.policy_info(database.id, policy.id), policy.record, **update)
+            flag = {"auto_replicas": 0} if "replicas" in update else {}
+            builder.update(keys.policy_info(database.id, policy.id), policy.record, **update, **flag)
         notices += _describe_effects(context, policy, update)
         summary = f"altered policy {self.name!r} of database {self.database!r}: {', '.join(changed)}"
         return builder.build(summary, result, notices=notices)
@@ -401,9 +414,10 @@ class DropPolicy(Command):
 
 
 def new_policy(
+    snapshot: Snapshot,
     name: str,
     duration: Duration,
-    replicas: int,
+    replicas: int | None,
     group_duration: Duration | None,
     shards_per_group: int = 0,
     shard_size: int = 0,
@@ -420,14 +434,16 @@ def new_policy(
     group_duration = normalise_group_duration(group_duration, duration)
     check_durations(duration, group_duration)
     move_after, move_to = _check_tiering(move_after, move_to)
+    auto_replicas = max(1, count_auto_replicas(snapshot)) if replicas is None else 0
     return RetentionPolicy(
         id=0,
         database_id=0,
         name=name,
-        replicas=check_replicas(replicas),
+        replicas=auto_replicas if replicas is None else check_replicas(replicas),
+        auto_replicas=auto_replicas,
         duration=duration,
         group_duration=group_duration,
-        shards_per_group=check_shards_per_group(shards_per_group, replicas),
+        shards_per_group=check_shards_per_group(shards_per_group, replicas or DEFAULT_REPLICAS),
         shard_size=_check_size(shard_size, "shard size"),
         max_size=_check_size(max_size, "max size"),
         node_selector=_check_selector(node_selector or {}),
@@ -510,14 +526,13 @@ def describe_policy(policy: RetentionPolicy) -> str:
     nodes = f", node selector {show_node_selector(policy.node_selector)}" if policy.node_selector else ""
     if policy.has_tiering:
         nodes += f", moves after {policy.move_after.influxql()} to {show_node_selector(policy.move_to)}"
+    copies = f"replication factor {policy.replicas}"
+    if policy.has_auto_replicas:
+        copies = describe_auto_replicas(policy.replicas)
     return (
-        f"{policy.name!r} (duration {policy.duration.influxql()}, replication factor {policy.replicas}, "
+        f"{policy.name!r} (duration {policy.duration.influxql()}, {copies}, "
         f"shard groups of {policy.group_duration.influxql()}{shards}{size}{limit}{nodes})"
     )
-
-
-def _settings(policy: RetentionPolicy) -> tuple[Duration, int, Duration]:
-    return policy.duration, policy.replicas, policy.group_duration
 
 
 def _change_default(builder: TransactionBuilder, database: DatabaseView, policy_id: int) -> list[str]:

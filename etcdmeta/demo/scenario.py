@@ -25,6 +25,7 @@ from etcdmeta.embedded.ports import PortLease
 from etcdmeta.errors import Defect
 from etcdmeta.model.durations import DAY
 from etcdmeta.model.entities import ShardGroup
+from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store import MetaStore
 
@@ -86,7 +87,7 @@ class Demo:
 
     def offer_own_points(self) -> list[str]:
         """Create an empty database. Returns lines that tell the user how to write to it."""
-        self._store.create_database("mine", replicas=2)
+        self._store.create_database("mine")
         sample = self._folder / "sample.txt"
         sample.write_text("weather,city=Oslo celsius=3.5\nweather,city=Lima celsius=21\n")
         return [
@@ -129,7 +130,7 @@ class Demo:
 
     def _create_database(self, watcher: BackgroundProcess) -> None:
         self._transcript.explain(f"Create a database. Points for the last {DAYS_WITH_DATA} days create its shards.")
-        self._transcript.run("etcdmeta db create metrics --duration 30d --replicas 2")
+        self._transcript.run("etcdmeta db create metrics --duration 30d")
         for days in range(DAYS_WITH_DATA):
             if not any(self._writer.write(days * DAY) for _ in range(5)):
                 raise Defect(f"the first points were not acknowledged: {self._writer.last_error}")
@@ -184,8 +185,8 @@ class Demo:
         self._wait_until_all_serve()
         oldest = min(store.snapshot().policy("metrics").groups(), key=lambda group: group.start)
         shard = oldest.shards[0]
-        victim, other = (node for node in self._nodes if shard.owner(node.id) is not None)
-        points = read_shard_file(find_shard(other.shards, shard.id))
+        victim = next(node for node in self._nodes if shard.owner(node.id) is not None)
+        points = read_shard_file(find_shard(victim.shards, shard.id))
         file = min(find_shard(victim.shards, shard.id).glob("*.parquet"))
         transcript.explain(f"A file vanishes while node {victim.id} runs, and a client asks that node for its points.")
         transcript.show_command(f"rm {file.relative_to(self._folder)}")
@@ -194,7 +195,7 @@ class Demo:
         found = points.intersection(answer.text.splitlines())
         if found != points:
             raise Defect(f"node {victim.id} returned {len(found)} of {len(points)} points: {str(answer)[:200]}")
-        transcript.explain(f"Node {other.id} answers the read instead, and node {victim.id} heals by itself.")
+        transcript.explain(f"Another owner answers the read instead, and node {victim.id} heals by itself.")
         transcript.show(f"[reader] got all {len(points)} points of shard {shard.id}")
         # The new attempt is the copy that heals the shard.
         store.wait_for(lambda now: now.shard(shard.id).last_attempt > shard.last_attempt, WAIT_TIMEOUT_SECONDS)
@@ -253,7 +254,7 @@ class Demo:
     def _show_hot_shard(self) -> list[int]:
         """Returns its owners."""
         owners = sorted(owner.node_id for owner in self._store.read_consistent().shard(1).owners)
-        self._transcript.show(f"the hot shard 1 is on {' and '.join(f'n{node_id}' for node_id in owners)}")
+        self._transcript.show(f"the hot shard 1 is on {name_nodes(owners)}")
         return owners
 
     def _show_more_writes(self) -> None:

@@ -42,5 +42,7 @@ def influxdb_message(error: errors.EtcdMetaError, statement: Statement, snapshot
 def _differs_only_in_default(command: CreatePolicy, snapshot: Snapshot) -> bool:
     database = snapshot.find_database(command.database)
     policy = None if database is None else database.find_policy(command.name)
-    wanted = (command.duration, command.replicas, normalise_group_duration(command.group_duration, command.duration))
-    return policy is not None and (policy.duration, policy.replicas, policy.group_duration) == wanted
+    if policy is None or command.replicas not in (None, policy.replicas):
+        return False
+    group_duration = normalise_group_duration(command.group_duration, command.duration)
+    return (policy.duration, policy.group_duration) == (command.duration, group_duration)

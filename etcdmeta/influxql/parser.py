@@ -196,10 +196,9 @@ class _Parser:
     def _create_policy(self, head: str) -> Statement:
         scanner = self._scanner
         name, database, text = self._name_on_database(head)
-        options = {keyword: self._option(scanner.expect(keyword)) for keyword in ("DURATION", "REPLICATION")}
-        options |= {
-            keyword: self._policy_option(keyword) for keyword in ("SHARD", "DEFAULT") if scanner.accept(keyword)
-        }
+        options = {"DURATION": self._option(scanner.expect("DURATION"))}
+        keywords = ("REPLICATION", "SHARD", "DEFAULT")
+        options |= {keyword: self._policy_option(keyword) for keyword in keywords if scanner.accept(keyword)}
         self._refuse_write_limits()
         command = CreatePolicy(database=database, name=name, **_fields(options))
         return Statement(text + _format_options(_without_defaults(options)), command)

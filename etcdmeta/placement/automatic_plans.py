@@ -1,4 +1,4 @@
-"""When a service must not start a plan: the caution that the automatic repair and the moves by age share.
+"""When a service must not start a plan: the caution that ``repair``, ``replicas`` and ``tiering`` share.
 
 `etcdmeta.services.automatic_plans` has the parts that need a leader.
 """
@@ -16,7 +16,9 @@ from etcdmeta.placement.obstacles import find_obstacles
 
 MAX_SHARDS_PER_PLAN: Final = 100
 MAX_BLOCKED_PLANS: Final = 3
-"""With so many of its own, ``repair`` sends no further shards to the nodes that block them, and ``tiering`` waits."""
+"""With so many of its own, ``repair`` sends no further shards to the nodes that block them, and the others wait."""
+FURTHER_COPIES_REASON: Final = "further copies (automatic)"
+"""The reason of the plans of the service ``replicas``. Their kind is ``replication``, like those of an operator."""
 
 
 def find_absent_nodes(snapshot: Snapshot) -> set[int]:
@@ -72,3 +74,7 @@ def find_earlier_plans(snapshot: Snapshot, kind: PlanKind, now: int) -> EarlierP
             blocked.append(plan)
             blocking_nodes.update(obstacle.node_id for obstacle in obstacles if obstacle.node_id)
     return EarlierPlans(awaited, blocked, blocking_nodes)
+
+
+def is_plan_of_further_copies(plan: MovePlan) -> bool:
+    return plan.kind == PlanKind.REPLICATION and plan.reason == FURTHER_COPIES_REASON

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import zip_longest
 
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.auto_replicas import list_auto_policies
 from etcdmeta.model.copy_space import bytes_missing
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.entities import ZONE_LABEL
@@ -221,6 +222,28 @@ def _match_policies(layout: ClusterLayout, only_database: int | None, only_polic
         _add_owners(layout, placement, wanted)
 
 
+def plan_further_copies(snapshot: Snapshot, now: int, max_shards: int) -> PlanDraft | None:
+    """Adds the owners that shards lack whose replicas follow the nodes, as far as sound nodes have room for them.
+
+    The newest shards come first, because they take the writes. Returns None if there is no such policy.
+    """
+    policies = {(policy.database.id, policy.id) for policy in list_auto_policies(snapshot)}
+    if not policies:
+        return None
+    layout, shards = ClusterLayout(snapshot, ages_at=now, is_repair=True), 0
+    unsound = layout.troubled_nodes | layout.failing_nodes
+    for placement in reversed(layout.placements.values()):
+        wanted, moves = layout.wanted_owners(placement), len(layout.moves)
+        if placement.policy not in policies or len(placement.initial_nodes) >= wanted:
+            continue
+        if layout.can_plan_moves(placement) and layout.has_source(placement):
+            _add_owners(layout, placement, wanted, only_what_fits=True, excluded=unsound)
+        shards += len(layout.moves) > moves
+        if shards == max_shards:
+            break
+    return layout.to_draft(PlanKind.REPLICATION)
+
+
 def plan_repair(
     snapshot: Snapshot,
     *,
@@ -364,9 +387,15 @@ def _is_better_place(layout: ClusterLayout, placement: ShardPlacement, node: int
     return layout.is_sound(target) and level is not DiskLevel.ABOVE_HIGH
 
 
-def _add_owners(layout: ClusterLayout, placement: ShardPlacement, wanted: int, only_what_fits: bool = False) -> None:
+def _add_owners(
+    layout: ClusterLayout,
+    placement: ShardPlacement,
+    wanted: int,
+    only_what_fits: bool = False,
+    excluded: Collection[int] = (),
+) -> None:
     while (count := len(placement.planned_nodes)) < wanted:
-        target = layout.choose_working_target(placement)
+        target = layout.choose_working_target(placement, excluded=excluded)
         if target is None:
             why = f"not enough nodes: the policy wants {wanted} copies, there is room for {count}"
             if barred := layout.target_nodes.intersection(layout.nodes_with_discarded.get(placement.shard_id, ())):

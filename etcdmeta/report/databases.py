@@ -92,6 +92,7 @@ def make_database_item(view: DatabaseView) -> DatabaseItem:
 class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
     """``duration`` 0s: data is kept forever. ``shardGroups`` does not count deleted ones.
 
+    ``autoReplicas``: whether nobody has chosen ``replicas``, so that it follows the number of nodes, up to 3.
     ``shardsPerGroup``: the number of shards in new groups; null: as many as the nodes and their weights need.
     ``shardSizeBytes``: the size that its shards should not exceed; null if it has none.
     ``maxSizeBytes``: the size above which retention deletes its oldest groups; null if it has none.
@@ -124,6 +125,7 @@ class PolicyItem(Item, kind="RetentionPolicyList", plural="retention policies"):
     move_after: GoDuration | None = None
     move_after_ns: int | None = None
     move_to: Mapping[str, str] = {}
+    auto_replicas: bool = False
 
 
 def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
@@ -149,7 +151,9 @@ def make_policy_listing(views: Iterable[PolicyView]) -> Listing[PolicyItem]:
                 right=True,
                 wide=settings_shown > 1,
             ),
-            Column("REPLICAS", lambda item: item.replicas, right=True),
+            Column(
+                "REPLICAS", lambda item: f"{item.replicas} (auto)" if item.auto_replicas else item.replicas, right=True
+            ),
             Column("GROUPS", lambda item: item.shard_groups, right=True, wide=settings_shown > 2),
             Column("SHARDS/GROUP", lambda item: item.shards_per_group or "auto", right=True, wide=are_all_automatic),
             Column(
@@ -197,6 +201,7 @@ def make_policy_item(view: PolicyView) -> PolicyItem:
         min_used_bytes=None if used is None else used.min_bytes,
         oldest_time=find_oldest_time(view),
         node_selector=dict(view.node_selector),
+        auto_replicas=view.record.has_auto_replicas,
         move_after=view.move_after or None,
         move_after_ns=int(view.move_after) or None,
         move_to=dict(view.move_to),

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from etcdmeta.commands.node_selector_notices import describe_plan_selectors
 from etcdmeta.commands.tiering_notices import describe_undo_of_tiering
+from etcdmeta.model.auto_replicas import warn_of_fewer_replicas
 from etcdmeta.model.copy_space import bytes_missing
 from etcdmeta.model.disks import DiskLevel
 from etcdmeta.model.durations import HOUR, SECOND
@@ -38,6 +39,7 @@ def review_plan(snapshot: Snapshot, plan: PlanDraft | MovePlan, question: str = 
     """Return ``question`` followed by the extent and the cause of a plan, and the warnings before its start."""
     now, moves = time.time_ns(), plan.moves if isinstance(plan, PlanDraft) else snapshot.plan_moves(plan.id)
     warnings = describe_short_downtimes(snapshot, {move.from_node for move in moves}, now)
+    warnings += [text for text in warn_of_fewer_replicas(snapshot, plan.subjects) if text != question]
     warnings += _describe_impaired_sources(snapshot, moves)
     warnings += find_ungated_copies(snapshot, moves, now).warnings
     warnings += find_space_warnings(snapshot, moves, plan)

@@ -113,7 +113,7 @@ def _correct_owners(snapshot: Snapshot, status: ShardStatus, targets: set[int], 
     if is_repairable(status, targets):
         if lack_of_space := advise_on_space_for_repair(snapshot, now, {shard}):
             return lack_of_space
-        return [Advice(f"etcdmeta shard repair {shard}", _describe_when_to_repair(status))]
+        return [Advice(f"etcdmeta shard repair {shard}", _describe_when_to_repair(snapshot, status))]
     if not sources:
         return []
     failed = [owner.node_id for owner in status.owners if owner.has_failed and owner.node_id in targets]
@@ -128,7 +128,17 @@ def _choose_surplus_owner(snapshot: Snapshot, status: ShardStatus) -> int:
     return next(iter(impaired or misplaced), serving[-1])
 
 
-def _describe_when_to_repair(status: ShardStatus) -> str:
+def is_left_to_service(snapshot: Snapshot, status: ShardStatus) -> bool:
+    """Whether the shard lacks only owners that the service ``replicas`` adds."""
+    if not 0 < status.ready == len(status.owners) < status.wanted:
+        return False
+    is_auto = snapshot.policy(status.database, status.policy).record.has_auto_replicas
+    return is_auto and all(node.uses_gate for node in snapshot.nodes())
+
+
+def _describe_when_to_repair(snapshot: Snapshot, status: ShardStatus) -> str:
+    if is_left_to_service(snapshot, status):
+        return "only if the service replicas does not do it"
     if down := list_down_owners(status):
         return f"only if n{down[0]} is gone for good"
     if unreachable := list_unreachable_owners(status):

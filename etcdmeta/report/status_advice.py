@@ -31,6 +31,7 @@ from etcdmeta.report.repair_advice import advise_on_space_for_repair, is_repair_
 from etcdmeta.report.shard_advice import (
     add_node_or_lower_replicas,
     advise_on_owners,
+    is_left_to_service,
     is_repairable,
     lacks_nodes,
     list_down_owners,
@@ -162,6 +163,8 @@ def _advise_on_repair(snapshot: Snapshot, unhealthy: _CountedShards, now: int, *
         return []  # A repair of everything would also replace the nodes that only need to be started, or reached.
     if all(status.owners for status, _ in unhealthy) and is_repair_left_to_plans(snapshot, now):
         return []
+    if all(is_left_to_service(snapshot, status) for status, _ in unhealthy):
+        return [Advice("etcdmeta shard repair", "only if the service replicas does not do it")]
     return [Advice("etcdmeta shard repair", "all at once")]
 
 

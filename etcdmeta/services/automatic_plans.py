@@ -1,4 +1,4 @@
-"""What the services ``repair`` and ``tiering`` share as leaders: the delay before a plan, and its start.
+"""What the services ``repair``, ``replicas`` and ``tiering`` share as leaders: the delay before a plan, and its start.
 
 `etcdmeta.placement.automatic_plans` has the rules that follow from a snapshot alone.
 """
@@ -13,6 +13,7 @@ from etcdmeta.commands.plan import StartPlan
 from etcdmeta.placement.layout import PlanDraft
 from etcdmeta.records import keys
 from etcdmeta.services.base import PassContext
+from etcdmeta.services.follow_up import aborting_if_refused
 from etcdmeta.store.command_methods import proposal_command
 
 log = logging.getLogger(__name__)
@@ -61,6 +62,8 @@ def start_plan(context: PassContext, draft: PlanDraft, reason: str) -> int:
     require_readable_range(context.store.latest(), *keys.PLANS_RANGE, "cannot check whether a new plan has conflicts")
     create = proposal_command(draft, context.store.actor, reason=reason)
     plan_id = int(context.store.execute(create, fence=context.require_fence()).result["plan_id"])
-    for notice in context.store.execute(StartPlan(plan_id=plan_id), fence=context.require_fence()).notices:
+    with aborting_if_refused(context.store, plan_id, None):
+        started = context.store.execute(StartPlan(plan_id=plan_id), fence=context.require_fence())
+    for notice in started.notices:
         log.warning("plan %d: %s", plan_id, notice)
     return plan_id

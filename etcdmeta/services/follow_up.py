@@ -18,13 +18,14 @@ from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import PlanDraft, plan_decommission, plan_replacement
 from etcdmeta.placement.active_plans import ActivePlanChanges
+from etcdmeta.placement.automatic_plans import is_plan_of_further_copies
 from etcdmeta.store import Fence, MetaStore
 
 log = logging.getLogger(__name__)
 
 _DRAINING_KINDS = frozenset({PlanKind.DECOMMISSION, PlanKind.REPLACE})
 _MAX_FOLLOW_UP_PLANS = 3
-_COULD_NOT_START = "it could not start"
+COULD_NOT_START = "it could not start"
 
 
 def find_follow_ups(snapshot: Snapshot, plan: MovePlan) -> list[MovePlan]:
@@ -71,8 +72,8 @@ def follow_up_before_end(store: MetaStore, plan: MovePlan, fence: Fence | None) 
     """
     if plan.state != PlanState.RUNNING:
         return None
-    if tiering := _find_tiering_in_the_way(store.latest(), plan):
-        return tiering
+    if automatic := _find_automatic_plan_in_the_way(store.latest(), plan):
+        return automatic
     alike = _find_alike(store.latest(), plan)
     is_follow_up = any(other.id < plan.id and other.is_active for other in alike)
     was_aborted = any(
@@ -92,7 +93,7 @@ def aborting_if_refused(store: MetaStore, plan_id: int, timeout: float | None) -
         yield
     except Refused:
         with suppress(EtcdMetaError):
-            store.abort_plan(plan_id, _COULD_NOT_START, timeout=timeout)
+            store.abort_plan(plan_id, COULD_NOT_START, timeout=timeout)
         raise
 
 
@@ -106,8 +107,8 @@ def _find_alike(snapshot: Snapshot, plan: MovePlan) -> list[MovePlan]:
     return [other for other in started if other.id != plan.id and purpose(other) == purpose(plan)]
 
 
-def _find_tiering_in_the_way(snapshot: Snapshot, plan: MovePlan) -> MovePlan | None:
-    """An active plan of the service ``tiering`` with shards that this plan must still take off its nodes.
+def _find_automatic_plan_in_the_way(snapshot: Snapshot, plan: MovePlan) -> MovePlan | None:
+    """An active plan of ``tiering`` or ``replicas`` with shards that this plan must still take off its nodes.
 
     No operator has started it, so the drain waits for it, instead of ending without these shards.
     """
@@ -115,7 +116,8 @@ def _find_tiering_in_the_way(snapshot: Snapshot, plan: MovePlan) -> MovePlan | N
         return None
     for shard_id, plan_id in ActivePlanChanges(snapshot).busy_shards.items():
         other = snapshot.plan(plan_id)
-        if other.kind == PlanKind.TIERING and any(map(snapshot.shard(shard_id).owner, plan.subjects)):
+        is_automatic = other.kind == PlanKind.TIERING or is_plan_of_further_copies(other)
+        if is_automatic and any(map(snapshot.shard(shard_id).owner, plan.subjects)):
             return other
     return None
 

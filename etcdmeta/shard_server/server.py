@@ -54,7 +54,7 @@ class ShardServer(BaseNode):
     It is an `Agent` that also replicates writes, queries any owner, moves shards, catches up after missed writes, heals
     lost and damaged shards, and deletes expired ones. Start it in ``async with`` or ``with``, in one process. Then any
     event loop may write and query; a thread without one calls ``asyncio.run(server.write(…))``. Its `store` changes the
-    metadata, as in ``server.store.create_database("logs", replicas=2)``.
+    metadata, as in ``server.store.create_database("logs")``.
 
     - ``config``: it needs ``data_dir`` and ``host``. The node listens at ``host`` for other nodes, or at that port of
       all addresses if the agent listens on all. Beyond loopback, it needs ``tls`` with a client authority.

@@ -270,9 +270,9 @@ class AsyncMethods:
     ) -> DatabaseView:
         """Create a database and its default retention policy.
 
-        The policy is named ``autogen`` and keeps data forever, in one replica, unless the arguments say otherwise. If
+        The policy is named ``autogen`` and keeps data forever, unless the arguments say otherwise. If
         the database exists, it is returned, provided that the arguments match it. The name alone always does. Raises
-        `InvalidName`, `DatabaseExists`. For the other settings of the policy, see `create_policy`.
+        `InvalidName`, `DatabaseExists`. For ``replicas`` and the other settings of the policy, see `create_policy`.
 
         After a drop of the same name, this waits until the owners of the old shards have seen the drop. If they do not,
         it raises `DropNotSeen`. ``force`` takes the name anyway, so that they may acknowledge points that are lost.
@@ -287,7 +287,7 @@ class AsyncMethods:
         name: str,
         *,
         duration: AnyDuration,
-        replicas: int = 1,
+        replicas: int | None = None,
         group_duration: AnyDuration | None = None,
         default: bool = False,
         shards_per_group: int | None = None,
@@ -301,7 +301,8 @@ class AsyncMethods:
     ) -> PolicyView:
         """Create a retention policy, or return the existing one if the arguments match it.
 
-        ``duration``: how long data is kept; 0 is forever. ``replicas``: copies of each shard. ``group_duration``: the
+        ``duration``: how long data is kept; 0 is forever. ``replicas``: copies of each shard; by default three, or
+        one for each node while there are fewer, and the number follows the nodes. ``group_duration``: the
         time range of a shard group; by default it follows from the duration. ``shards_per_group``: the number of shards
         in each new group; by default, or with 0, as many as the nodes and their weights need. ``shard_size``:
         bytes, or text such as ``"1GiB"``; new groups are then short enough that their shards stay below it.

@@ -114,9 +114,9 @@ class CommandMethods(ABC):
     ) -> DatabaseView:
         """Create a database and its default retention policy.
 
-        The policy is named ``autogen`` and keeps data forever, in one replica, unless the arguments say otherwise. If
+        The policy is named ``autogen`` and keeps data forever, unless the arguments say otherwise. If
         the database exists, it is returned, provided that the arguments match it. The name alone always does. Raises
-        `InvalidName`, `DatabaseExists`. For the other settings of the policy, see `create_policy`.
+        `InvalidName`, `DatabaseExists`. For ``replicas`` and the other settings of the policy, see `create_policy`.
 
         After a drop of the same name, this waits until the owners of the old shards have seen the drop. If they do not,
         it raises `DropNotSeen`. ``force`` takes the name anyway, so that they may acknowledge points that are lost.
@@ -150,7 +150,7 @@ class CommandMethods(ABC):
         name: str,
         *,
         duration: AnyDuration,
-        replicas: int = 1,
+        replicas: int | None = None,
         group_duration: AnyDuration | None = None,
         default: bool = False,
         shards_per_group: int | None = None,
@@ -164,7 +164,8 @@ class CommandMethods(ABC):
     ) -> PolicyView:
         """Create a retention policy, or return the existing one if the arguments match it.
 
-        ``duration``: how long data is kept; 0 is forever. ``replicas``: copies of each shard. ``group_duration``: the
+        ``duration``: how long data is kept; 0 is forever. ``replicas``: copies of each shard; by default three, or
+        one for each node while there are fewer, and the number follows the nodes. ``group_duration``: the
         time range of a shard group; by default it follows from the duration. ``shards_per_group``: the number of shards
         in each new group; by default, or with 0, as many as the nodes and their weights need. ``shard_size``:
         bytes, or text such as ``"1GiB"``; new groups are then short enough that their shards stay below it.
@@ -493,7 +494,7 @@ class CommandMethods(ABC):
         node_id = snapshot.node(node).id
         if not force:
             check_owns_no_shards(snapshot, node_id)
-        self.execute(commands.BeginNodeRemoval(node_id=node_id), timeout=seconds_until(deadline))
+        begun = self.execute(commands.BeginNodeRemoval(node_id=node_id), timeout=seconds_until(deadline))
         # Until now other clients could still place shards on the node. So look again at what it owns.
         owned = [shard.id for _, shard, _ in self.latest().shards_of(node_id)] if force else []
         for shard_id in owned:
@@ -505,7 +506,7 @@ class CommandMethods(ABC):
                     timeout=timeout,
                 )
         new_owners = commands.choose_first_owners(self.latest(), set(owned)) if owned else {}
-        notices: list[str] = []
+        notices = list(begun.notices)
         for shard_id, owner in new_owners.items():
             with suppress(OwnerExists, ShardNotFound):  # another client has repaired or dropped it in the meantime
                 notices += self.execute(commands.AssignOwner(shard_id=shard_id, node_id=owner), timeout=timeout).notices

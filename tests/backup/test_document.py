@@ -237,7 +237,11 @@ def test_any_metadata_is_written_and_read_again(metadata: ClusterMetadata) -> No
     ("model", "in_document", "exceptions"),
     [
         (Database, cluster_document.DocumentDatabase, {"default_policy_id"}),
-        (RetentionPolicy, cluster_document.DocumentPolicy, {"group_duration", "shard_size", "max_size"}),
+        (
+            RetentionPolicy,
+            cluster_document.DocumentPolicy,
+            {"group_duration", "shard_size", "max_size", "auto_replicas"},
+        ),
         (ContinuousQuery, cluster_document.DocumentQuery, set()),
         (Subscription, cluster_document.DocumentSubscription, set()),
         (ShardGroup, cluster_document.DocumentGroup, {"exceeded_max_size"}),

@@ -189,6 +189,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         database_id=ids,
         name=names,
         replicas=u32,
+        auto_replicas=u32,
         duration=durations,
         group_duration=durations,
         shards_per_group=u32,

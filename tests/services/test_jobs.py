@@ -326,7 +326,17 @@ def test_forms_of_the_interval():
 
 def test_invalid_jobs_are_refused(tmp_path):
     assert Job("tiering", 1, print).name == "tiering", "a program may have had this job before the service came"
-    for name in (*SERVICE_CLASSES.keys() - {"tiering"}, "Plans", "", "a/b", "a b", "a\n", "-a", "a" * 41, None):
+    for name in (
+        *SERVICE_CLASSES.keys() - {"tiering", "replicas"},
+        "Plans",
+        "",
+        "a/b",
+        "a b",
+        "a\n",
+        "-a",
+        "a" * 41,
+        None,
+    ):
         with pytest.raises(InvalidName):
             Job(name, 1, print)
     for interval in (0, -1, math.nan, math.inf, MINUTE, True, None, "60", "INF", "soon", timedelta(0)):

@@ -245,7 +245,7 @@ def test_service_names() -> None:
     assert (
         parse_services("all")
         == DEFAULT_SERVICES
-        == ("plans", "precreation", "retention", "stuck", "ledger", "downtime", "tiering")
+        == ("plans", "precreation", "retention", "stuck", "ledger", "downtime", "tiering", "replicas")
     )
     assert parse_services("none") == ()
     assert parse_services("repair, plans,plans") == ("repair", "plans")

@@ -8,6 +8,7 @@ from __future__ import annotations
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from etcdmeta.commands.auto_replicas import AdjustReplicas
 from etcdmeta.commands.cluster import AcceptRestore, InitCluster, RaiseLedgerFloor, SetReadOnly, UpgradeSchema
 from etcdmeta.commands.custom_record import DeleteRecord, SetRecord
 from etcdmeta.commands.damage import (
@@ -356,6 +357,7 @@ def _commands(shard: int, other: int, source: int, target: int, another: int, le
         DrainNode(node_id=target),
         UndrainNode(node_id=8),
         RecordDowntime(node_id=8),
+        AdjustReplicas(),
         UndrainNode(node_id=leaving),
         LabelNode(node_id=8, labels={"rack": "7"}, without=("zone",)),
         SetNodeWeight(node_id=8, weight=2.5),

@@ -146,8 +146,8 @@ class AgentOptions:
         typer.Option(
             metavar="NAMES",
             help="Which services of the cluster this agent may run: all (except repair), none, or some of "
-            "plans, retention, precreation, stuck, ledger, downtime, tiering and repair, separated by commas. "
-            "Each runs on one agent at a time.  [default: all]",
+            "plans, retention, precreation, stuck, ledger, downtime, tiering, replicas and repair, separated by "
+            "commas. Each runs on one agent at a time.  [default: all]",
         ),
     ] = None
     auto_repair: Annotated[

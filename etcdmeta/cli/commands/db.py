@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from etcdmeta.cli.commands.rp import ForceName, MaxSize, MoveAfter, MoveTo, Nodes, ShardSize, ShardsPerGroup
+from etcdmeta.cli.commands.rp import ForceName, MaxSize, MoveAfter, MoveTo, Nodes, Replicas, ShardSize, ShardsPerGroup
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute, note_remaining_data
@@ -68,9 +68,7 @@ def create(
     duration: Annotated[
         str | None, typer.Option(metavar="DURATION", help="How long data is kept, such as 30d or 1w.  [default: INF]")
     ] = None,
-    replicas: Annotated[
-        int | None, typer.Option(metavar="N", help="Number of copies of each shard.  [default: 1]")
-    ] = None,
+    replicas: Replicas = None,
     shard_duration: Annotated[
         str | None,
         typer.Option(metavar="DURATION", help="Time range of a shard group.  [default: derived from --duration]"),
@@ -136,7 +134,7 @@ def format_details(view: DatabaseView) -> list[str]:
         pairs.append(("Custom records", item.custom_records))
     for policy in view.policies():
         kept = _describe_kept(policy)
-        copies = pluralize(policy.replicas, "copy", "copies")
+        copies = pluralize(policy.replicas, "copy", "copies") + " (auto)" * policy.record.has_auto_replicas
         groups = (
             f"shard groups of {'up to ' if policy.record.has_short_groups else ''}{policy.group_duration.influxql()}"
         )

@@ -27,6 +27,7 @@ from etcdmeta.commands.hold import require_not_held
 from etcdmeta.commands.node_selector_notices import describe_plan_selectors
 from etcdmeta.commands.tiering_notices import describe_undo_of_tiering
 from etcdmeta.errors import InvalidInput, PlanDoesNotFit
+from etcdmeta.model.auto_replicas import warn_of_fewer_replicas
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.moves import move_state
 from etcdmeta.model.names import pluralize
@@ -203,6 +204,7 @@ def _store_draft(session: CliSession, draft: PlanDraft, options: PlanOptions) ->
     if draft.kind == PlanKind.REBALANCE and is_empty:
         warnings += warn_of_idle_nodes(snapshot, time.time_ns(), least_size=0)
     if not (options.starts and output.is_table):  # Otherwise `confirm_plan` has shown them.
+        warnings += warn_of_fewer_replicas(snapshot, draft.subjects)
         warnings += find_space_warnings(snapshot, draft.moves, draft)
         warnings += describe_plan_selectors(snapshot, draft.moves, draft.subjects, time.time_ns())
         warnings += describe_undo_of_tiering(snapshot, draft.undoes, time.time_ns())

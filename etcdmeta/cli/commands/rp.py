@@ -49,6 +49,10 @@ ShardsPerGroup = Annotated[
         help="Number of shards in each new group. A new policy has auto: as many as the nodes and their weights need.",
     ),
 ]
+Replicas = Annotated[
+    int | None,
+    typer.Option(metavar="N", help="Number of copies of each shard.  [default: follows the nodes, up to 3]"),
+]
 ShardSize = Annotated[
     str | None,
     typer.Option(
@@ -116,7 +120,7 @@ def create(
     session: CliSession,
     policy: Policy,
     duration: Annotated[str, typer.Option(metavar="DURATION", help="How long data is kept, such as 30d, 1w or INF.")],
-    replicas: Annotated[int, typer.Option(metavar="N", help="Number of copies of each shard.")],
+    replicas: Replicas = None,
     shard_duration: ShardDuration = None,
     shards_per_group: ShardsPerGroup = None,
     shard_size: ShardSize = None,
@@ -155,7 +159,9 @@ def alter(
     duration: Annotated[
         str | None, typer.Option(metavar="DURATION", help="How long data is kept, such as 30d, 1w or INF.")
     ] = None,
-    replicas: Annotated[int | None, typer.Option(metavar="N", help="Number of copies of new shards.")] = None,
+    replicas: Annotated[
+        int | None, typer.Option(metavar="N", help="Number of copies of new shards; it does not follow the nodes.")
+    ] = None,
     shard_duration: Annotated[
         str | None, typer.Option("--shard-duration", metavar="DURATION", help="Time range of new shard groups.")
     ] = None,

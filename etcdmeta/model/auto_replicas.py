@@ -1,0 +1,56 @@
+"""The number of replicas of a policy that names none: three, or one for each node that takes shards.
+
+Liveness does not count, so an outage never lowers the number. Readers use only the stored `RetentionPolicy.replicas`,
+which `etcdmeta.commands.auto_replicas` keeps up to date.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from etcdmeta.model.names import format_policy, list_some, pluralize
+from etcdmeta.model.snapshot import PolicyView, Snapshot
+
+DEFAULT_REPLICAS: Final = 3
+
+
+def count_auto_replicas(snapshot: Snapshot, without: Collection[int] = (), added: Collection[int] = ()) -> int:
+    """Returns the number that the nodes give, after those in ``without`` stop taking shards and those ``added`` begin.
+
+    It is 0 if no node takes shards. Then a new policy gets 1, and the others keep their number.
+    """
+    nodes = {node.id for node in snapshot.nodes() if node.takes_shards}
+    return min(DEFAULT_REPLICAS, len(nodes.difference(without).union(added)))
+
+
+def list_auto_policies(snapshot: Snapshot) -> list[PolicyView]:
+    """Returns the policies whose replicas follow the nodes."""
+    policies = (policy for database in snapshot.databases() for policy in database.policies())
+    return [policy for policy in policies if policy.record.has_auto_replicas]
+
+
+def find_outdated_policies(snapshot: Snapshot, replicas: int) -> list[PolicyView]:
+    """Returns the policies that must change if the nodes give this number."""
+    return [policy for policy in list_auto_policies(snapshot) if policy.replicas != replicas] if replicas else []
+
+
+def warn_of_fewer_replicas(snapshot: Snapshot, without: Collection[int]) -> list[str]:
+    """Returns a sentence if policies get fewer replicas when these nodes stop taking shards."""
+    replicas = count_auto_replicas(snapshot, without)
+    if not without or replicas == DEFAULT_REPLICAS:
+        return []
+    lowered = [policy for policy in find_outdated_policies(snapshot, replicas) if policy.replicas > replicas]
+    if not lowered:
+        return []
+    names = list_some([format_policy(policy.database.name, policy.name) for policy in lowered])
+    return [
+        f"with {pluralize(replicas, 'node')} left, {names} {'goes' if len(lowered) == 1 else 'go'} from "
+        f"{max(policy.replicas for policy in lowered)} to {pluralize(replicas, 'copy', 'copies')} of each shard, "
+        "until another node takes shards"
+    ]
+
+
+def describe_auto_replicas(replicas: int) -> str:
+    """``2 copies: one per node up to 3``."""
+    return f"{pluralize(replicas, 'copy', 'copies')}: one per node up to {DEFAULT_REPLICAS}"
