@@ -24,6 +24,11 @@ def count_auto_replicas(snapshot: Snapshot, without: Collection[int] = (), added
     return min(DEFAULT_REPLICAS, len(nodes.difference(without).union(added)))
 
 
+def count_replicas_of_drain(snapshot: Snapshot, subjects: Collection[int]) -> int:
+    """Returns the number with which a drain of these nodes counts. If no node remains, it gives up no copy."""
+    return count_auto_replicas(snapshot, subjects) or DEFAULT_REPLICAS
+
+
 def list_auto_policies(snapshot: Snapshot) -> list[PolicyView]:
     """Returns the policies whose replicas follow the nodes."""
     policies = (policy for database in snapshot.databases() for policy in database.policies())

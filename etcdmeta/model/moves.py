@@ -28,6 +28,7 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from etcdmeta.model.auto_replicas import count_replicas_of_drain
 from etcdmeta.model.copy_space import bytes_missing, bytes_needed, has_room_to_try, is_known_to_fit
 from etcdmeta.model.entities import Node, Shard, ShardGroup, ShardOwner, find_min_copies
 from etcdmeta.model.leftover_files_rules import describe_discarded, find_discarded
@@ -120,7 +121,7 @@ def assess_move(snapshot: Snapshot, plan: MovePlan, move: Move, *, as_last_resor
     assert found is not None  # otherwise the move would be void
     is_running = plan.state == PlanState.RUNNING
     if is_running:
-        assessment = _assess_running(snapshot, *found, move, state)
+        assessment = _assess_running(snapshot, *found, plan, move, state)
     elif plan.state == PlanState.ABORTING:
         assessment = MoveAssessment(state, _next_step_while_aborting(snapshot, *found, plan, move, state))
     else:
@@ -285,7 +286,7 @@ def find_active_moves(snapshot: Snapshot, shard_id: int) -> list[PlannedMove]:
 
 
 def _assess_running(
-    snapshot: Snapshot, group: ShardGroup, shard: Shard, move: Move, state: MoveState
+    snapshot: Snapshot, group: ShardGroup, shard: Shard, plan: MovePlan, move: Move, state: MoveState
 ) -> MoveAssessment:
     """The next step of a move while its plan is running."""
     if state in {MoveState.COPYING, MoveState.FAILED}:
@@ -307,11 +308,11 @@ def _assess_running(
         return MoveAssessment(state, None, f"the new owner, node {move.to_node}, {doing}")
     if old_owner.status in {OwnerStatus.COPYING, OwnerStatus.FAILED}:
         will_serve = _will_serve_again(snapshot, old_owner)
-        reason = _removal_blocked_reason(snapshot, group, shard, old_owner, move) if will_serve else ""
+        reason = _removal_blocked_reason(snapshot, group, shard, old_owner, plan, move) if will_serve else ""
         return MoveAssessment(state, None if reason else MoveStep.REMOVE_INCOMPLETE, reason)
     if not old_owner.serves:
         return MoveAssessment(state, None, _unknown_status(old_owner))
-    reason = _removal_blocked_reason(snapshot, group, shard, old_owner, move)
+    reason = _removal_blocked_reason(snapshot, group, shard, old_owner, plan, move)
     if reason:
         return MoveAssessment(state, None, reason)
     is_leaving = old_owner.status == OwnerStatus.LEAVING
@@ -337,7 +338,7 @@ def _next_step_while_aborting(
     if state is MoveState.FAILED and not (plan.kind == PlanKind.REPAIR and not move.from_node):
         return MoveStep.CANCEL_COPY  # in a repair, the owner had already failed before the plan
     if state in {MoveState.COPIED, MoveState.LEAVING} and move.to_node:
-        next_step = _assess_running(snapshot, group, shard, move, state).next_step
+        next_step = _assess_running(snapshot, group, shard, plan, move, state).next_step
         return next_step or (MoveStep.CANCEL_LEAVING if is_leaving else None)
     return MoveStep.CANCEL_LEAVING if is_leaving else None
 
@@ -397,9 +398,12 @@ class _Removal(NamedTuple):
 
 
 def _removal_blocked_reason(
-    snapshot: Snapshot, group: ShardGroup, shard: Shard, old_owner: ShardOwner, move: Move
+    snapshot: Snapshot, group: ShardGroup, shard: Shard, old_owner: ShardOwner, plan: MovePlan, move: Move
 ) -> str:
     """Why the old owner, which serves the shard or will again, cannot be removed now. Empty if it can."""
+    policy = snapshot.policy_of(group)
+    # The screens also assess a drain before its start, which lowers the replicas.
+    is_preview = plan.subjects and not plan.prior_states and policy.record.has_auto_replicas
     others = [owner for owner in shard.owners if owner.node_id != old_owner.node_id]
     removal = _Removal(
         snapshot=snapshot,
@@ -408,7 +412,7 @@ def _removal_blocked_reason(
         is_old_node_up=snapshot.capabilities(old_owner.node_id).is_up,
         others=others,
         active_nodes=[owner.node_id for owner in others if owner.is_replica],
-        replicas=snapshot.policy_of(group).replicas,
+        replicas=count_replicas_of_drain(snapshot, plan.subjects) if is_preview else policy.replicas,
     )
     if move.to_node:
         successor_reason = _new_owner_not_ready(removal, move.to_node)

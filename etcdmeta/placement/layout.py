@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final, NamedTuple
 
-from etcdmeta.model.auto_replicas import DEFAULT_REPLICAS, count_auto_replicas
+from etcdmeta.model.auto_replicas import count_replicas_of_drain
 from etcdmeta.model.catch_up import is_unwanted_copy
 from etcdmeta.model.clocks import find_reported_time
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
@@ -202,8 +202,7 @@ class ClusterLayout:
             for database in snapshot.databases()
             for policy in database.policies()
         }
-        # If no node remains, the highest number keeps a drain from giving up any copy.
-        self._replicas_after_drain = (count_auto_replicas(snapshot, without) or DEFAULT_REPLICAS) if without else 0
+        self._replicas_after_drain = count_replicas_of_drain(snapshot, without) if without else 0
         preferences = NodePreferences(nodes)
         self.active_plans = ActivePlanChanges(snapshot)
         self.pools = self._make_pools(preferences, self._read(preferences, ages_at))

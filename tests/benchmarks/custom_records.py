@@ -60,7 +60,7 @@ def _start(stack: ExitStack, etcd: Cluster, node: ReferenceNode, records: int) -
     cluster = f"with{records}"
     store = stack.enter_context(MetaStore.open(etcd.endpoints, cluster=cluster, timeout=_TIMEOUT))
     store.init_cluster()
-    store.create_database("metrics", group_duration="1h")
+    store.create_database("metrics", replicas=1, group_duration="1h")
     commands = [SetRecord.of(f"tenant/{number}", Limits(), database="metrics") for number in range(records)]
     for first in range(0, records, _BATCH):
         store.execute_all(commands[first : first + _BATCH])

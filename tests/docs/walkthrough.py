@@ -28,6 +28,8 @@ VARIABLE_PARTS = (
     (r'"temperature", \d+, "-3", \d+', '"temperature", VERSION, "-3", CHECKSUM'),
     (r" +[\d.]+ (?:Ki)?B\b", " BYTES"),
     (r"(?<!cluster )\b\d{16}\b", "VERSION"),  # One in a thousand cluster ids has as many digits.
+    (r"[●○] n\d(?:  [●○] n\d)+", lambda owners: "  ".join(sorted(owners[0].split("  ")))),
+    (r"(?<=catching-up from )n\d|(?<=added, copying from )n\d", "SOURCE"),
     (r"^means +n\d", "means LEADER"),
     (r" +SIZE$", " SIZE"),
     (r"passed +\d+\.\d s", "passed"),

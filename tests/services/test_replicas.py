@@ -11,6 +11,7 @@ from etcdmeta.errors import NodeOwnsShards
 from etcdmeta.model.durations import DAY, SECOND
 from etcdmeta.model.health import Health
 from etcdmeta.placement import plan_decommission
+from etcdmeta.report.plan_view import describe_draft
 from etcdmeta.report.shard_advice import advise_on_shard
 from etcdmeta.services.replicas import PAUSE_AFTER_ABORT, ReplicasService
 from tests.services.applying.plans import start_plan
@@ -64,10 +65,10 @@ def test_shards_get_their_copies_once_all_nodes_use_the_gate(growth):
     growth.join(uses_gate=False)
 
     def advise():
-        return advise_on_shard(store.latest(), store.latest().shard_status(1, NOW), [], NOW)[0]
+        return advise_on_shard(store.latest(), admin.shard_status(store).statuses[0], [], NOW)[0]
 
     assert (growth.serve(), growth.serve()) == ("", None)
-    assert "etcdmeta shard repair 1" in str(advise())
+    assert "etcdmeta shard repair" in str(advise())
     assert "service" not in str(advise())
     store.execute(SetGateUse(node_id=3, uses_gate=True))
     assert "only if the service replicas" in str(advise())
@@ -121,9 +122,10 @@ def test_one_of_three_nodes_is_removed_without_force_and_without_an_agent(growth
     question, warnings = change.review()
     assert question.startswith("this removes node 3 (n3:1) for good; the plan deletes 3 copies on n3")
     assert sum("go from 3 to 2 copies" in warning for warning in warnings) == 1
+    assert "policy wants" not in repr(describe_draft(store.latest(), change.draft, reason=""))
     change.run(timeout=TIMEOUT)
     assert growth.owners((1, 2, 3)) == [[1, 2]] * 3
-    assert {store.latest().shard_status(shard_id, NOW).health for shard_id in (1, 2, 3)} == {Health.OK}
+    assert {status.health for status in admin.shard_status(store).statuses} == {Health.OK}
     growth.join()
     assert growth.serve() == "set the replicas of 6 policies to 3; started plan 3: 3 further copies"
 

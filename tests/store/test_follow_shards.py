@@ -24,7 +24,7 @@ from tests.store.worlds import DAY, NOW, TIMEOUT, create_nodes, wait_until
 def create_shard(store, database="metrics"):
     """A new database with one shard, which only node 1 owns. Node 2 is added afterwards."""
     store.add_node("a:1")
-    store.create_database(database, shards_per_group=1)
+    store.create_database(database, replicas=1, shards_per_group=1)
     (shard,) = store.create_shard_group(database, "", NOW).shards
     store.add_node("b:1")
     return shard.id

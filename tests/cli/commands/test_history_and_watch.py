@@ -38,7 +38,7 @@ def change_everything(store: MetaStore) -> None:
     """Make one change of every kind. The last one creates a database named ``end``."""
     for host in ("a:8088", "b:8088"):
         store.add_node(host)
-    store.create_database("metrics", duration="30d")
+    store.create_database("metrics", duration="30d", replicas=1)
     shard, _ = store.create_shard_group("metrics", "autogen", NOON).shards
     (owner,) = shard.owners
     other = 3 - owner.node_id
