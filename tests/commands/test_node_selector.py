@@ -46,7 +46,7 @@ def create_policy(cluster, name="p", **settings):
 
 
 def create_database(cluster, **settings):
-    return cluster.run(CreateDatabase(name="d", **settings))
+    return cluster.run(CreateDatabase(name="d", replicas=1, **settings))
 
 
 def list_owners(group):

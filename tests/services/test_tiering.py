@@ -167,7 +167,7 @@ def test_without_the_rule_nothing_moves_and_no_clock_is_needed(tiers):
 @local_and_etcd
 def test_the_oldest_shard_of_all_policies_moves_first(make_tiers):
     tiers = make_tiers(max_shards=1)
-    tiers.store.create_database("later", shards_per_group=1, node_selector=SSD)
+    tiers.store.create_database("later", replicas=1, shards_per_group=1, node_selector=SSD)
     (shard,) = tiers.store.create_shard_group("later", "autogen", NOW - 30 * DAY).shards
     tiers.store.alter_policy("later", "autogen", move_after="1d", move_to=HDD)
     tiers.start()

@@ -15,7 +15,7 @@ def fill_store(store: MetaStore) -> int:
     """Create two nodes, a database, and a shard that is copied to the second node. Returns the shard's id."""
     store.add_node("a:1")
     store.add_node("b:1")
-    store.create_database("metrics", duration="inf")
+    store.create_database("metrics", replicas=1, duration="inf")
     shard = store.create_shard_group("metrics", "autogen", NOW).shards[0]
     (owner,) = shard.owners
     other = 3 - owner.node_id

@@ -43,7 +43,7 @@ def store(clock: ManualClock, monkeypatch: pytest.MonkeyPatch) -> Iterator[MetaS
     with MetaStore(LocalStrategy(LocalCluster()), cluster="prod", clock=clock) as opened:
         opened.wait_live(10)
         opened.init_cluster()
-        opened.create_database("metrics")
+        opened.create_database("metrics", replicas=1)
         yield opened
 
 
@@ -210,7 +210,7 @@ def test_history_of_last_owners_and_plans_survives_pruning_and_compaction(
         store.wait_live(10)
         for host in ("a:1", "b:1", "c:1"):
             store.add_node(host)
-        store.create_database("metrics", duration="inf")
+        store.create_database("metrics", replicas=1, duration="inf")
         shards = [store.create_shard_group("metrics", "autogen", day * 7 * DAY).shards[0] for day in range(3)]
         first, second, third = [(shard.id, shard.owners[0].node_id) for shard in shards]
         store.remove_owner(*first, force=True, allow_last=True, reason="the disk is gone")

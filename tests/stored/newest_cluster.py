@@ -114,7 +114,7 @@ def _expire_by_size(store):
 
 def _drop_unseen(store):
     store.execute(SetGateUse(node_id=2, uses_gate=True))
-    policy = store.create_database("dropped", shards_per_group=20).default_policy
+    policy = store.create_database("dropped", replicas=1, shards_per_group=20).default_policy
     store.create_shard_group("dropped", "autogen", NOW)
     store.drop_policy("dropped", "autogen")
     store.execute(ConfirmDrops(node_id=1, drop_ids=(policy.id,)))

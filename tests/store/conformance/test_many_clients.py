@@ -76,7 +76,7 @@ def test_ids_have_no_gaps_and_are_never_reused(world: World) -> None:
     assert again.create_database("more").id == 6
     assert again.add_node("n9:1").id == 4
     # With one replica, a group has one shard for each node (as in InfluxDB).
-    assert store.create_database("last").id == 7
+    assert store.create_database("last", replicas=1).id == 7
     group = store.create_shard_group("last", "", at=NOW)
     assert (group.id, [shard.id for shard in group.shards]) == (1, [1, 2, 3, 4])
 

@@ -11,7 +11,7 @@ def test_node_selector(world):
     store = world.open()
     store.add_node("n1:1", labels={"disk": "hdd"})
     fast = store.add_node("n2:1", labels=SSD).id
-    assert store.create_database("d", node_selector="disk=ssd").policy("autogen").node_selector == SSD
+    assert store.create_database("d", replicas=1, node_selector="disk=ssd").policy("autogen").node_selector == SSD
     odd = {"base64": "QQ==", "é": ""}
     assert store.create_policy("d", "p", duration="1d", node_selector=odd).node_selector == odd
     with pytest.raises(DatabaseExists, match="node selector disk=ssd"):

@@ -18,7 +18,7 @@ def test_move_by_age(world):
     store = world.open()
     store.add_node("n1:1", labels=SSD)
     cheap = store.add_node("n2:1", labels=HDD).id
-    database = store.create_database("d", node_selector=SSD, move_after="7d", move_to="disk=hdd")
+    database = store.create_database("d", replicas=1, node_selector=SSD, move_after="7d", move_to="disk=hdd")
     assert get_rule(database.policy("autogen")) == (WEEK, HDD)
     policy = store.create_policy("d", "p", duration="30d", move_after=timedelta(days=1), move_to=HDD)
     assert get_rule(policy) == (DAY, HDD)
