@@ -14,7 +14,7 @@ from etcdmeta.replication.stored_shards import FILES_MISSING
 
 
 class CheckedTransfer(ShardTransfer):
-    """Calls a transfer between the checks of a gate with ``shard_exists``. It also implements `SearchedShards`.
+    """Calls a transfer between the checks of its gate. It also implements `SearchedShards`.
 
     These calls use the files without passing the gate. In an empty mount point, a copy would succeed, and a listing
     would say that all files are gone. Only `drop` and `salvage` run inside the gate, which checks them.

@@ -62,7 +62,7 @@ class Copying:
     It runs from `start` to `stop`, in a thread with an asyncio loop, in which ``transfer`` runs, too.
 
     - ``gate``: the node's `Gate`. With it, the node also catches up by itself after it has missed writes or has
-      reported damage. If the gate has ``shard_exists``, it also looks for lost shards, and counts its starts.
+      reported damage, looks for lost shards, and counts its starts.
     - ``at_once``: how many shards are copied at the same time.
     - ``grace``: seconds until the files of a shard are deleted that the node no longer owns. None keeps them until an
       operator deletes them. After a restore, files that the metadata does not explain are kept until they are released.

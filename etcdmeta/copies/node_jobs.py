@@ -113,7 +113,8 @@ def _make_jobs(
         jobs.append(ShardMerger(context, inventory, at_once))
     if context.damage_gate is not None:
         jobs.append(Healing(context, context.damage_gate))
-        jobs.append(StartCount(context, context.damage_gate))
+        if context.gate_checks is not None or context.sharing is not None:  # The agent's stand-in may lack both.
+            jobs.append(StartCount(context, context.damage_gate))
         if context.sharing is not None:
             jobs.append(Verifying(context, context.sharing, verify_every))
             if context.can_check_files:

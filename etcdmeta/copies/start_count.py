@@ -24,9 +24,6 @@ class StartCount(NodeJob):
     """Raises the count at the start, and then from time to time if the node has stored rows.
 
     Each commit is repeated until it succeeds.
-
-    A node with neither ``share`` nor ``shard_exists`` counts only if its gate finds an older image by an earlier count.
-    The gate would otherwise refuse all requests for ever.
     """
 
     NAME = "raising the node's count of starts"
@@ -34,23 +31,17 @@ class StartCount(NodeJob):
     def __init__(self, context: JobContext, gate: DamageGate) -> None:
         super().__init__(context)
         self._gate = gate
-        self._always_counts = context.sharing is not None or context.gate_checks is not None
         self._is_start_counted = False
         self._uncommitted: int | None = None
         """A number that is on the disk, and not yet in etcd."""
         self._counted_changes = 0
         """The result of `JobContext.count_changes` just before the last raise."""
 
-    def notice(self, publication: Publication) -> Urgency:
-        is_news = not self._always_counts and self._gate.has_missed_a_start(publication.snapshot)
-        return Urgency.USUAL if is_news else Urgency.NONE
+    def notice(self, _publication: Publication) -> Urgency:
+        return Urgency.NONE
 
     async def step(self) -> Sleep:
         context, is_start = self._context, not self._is_start_counted
-        if not self._always_counts:
-            if self._uncommitted is not None or self._gate.has_missed_a_start(context.store.latest()):
-                await self._raise_count()
-            return Sleep()
         if is_start or self._is_raise_due():
             await self._raise_count()
         if context.count_ended_writes is None:
@@ -62,7 +53,7 @@ class StartCount(NodeJob):
         return Sleep(period)
 
     async def close(self) -> None:
-        """Raises the count once more if the gate has ``shard_exists``, so that a recent image is noticed, too."""
+        """Raises the count once more, so that a recent image is noticed, too. A `DatabaseNode` mends one by pushes."""
         if self._context.gate_checks is not None and self._is_raise_due():
             try:
                 await self._context.threads.run(self._count_at_stop)

@@ -64,8 +64,9 @@ class EngineParts(NamedTuple):
 class BaseNode(Agent):
     """An `Agent` with a storage, a port, a gate, probes, jobs and a router. The agent ends last.
 
-    A kind of node implements `_open_storage`, `_make_port` and `_make_parts`. It adds to ``_parts`` what must end with
-    the node. This is neither an `abc.ABC` nor generic, because either could break a subclass of `DatabaseNode`.
+    A kind of node implements `_open_storage`, `_make_port`, `_open_gate` and `_make_parts`. It adds to ``_parts`` what
+    must end with the node. This is neither an `abc.ABC` nor generic, because either could break a subclass of
+    `DatabaseNode`.
 
     ``folder`` has the shards, and gets the gate's file. `DatabaseNode` describes the other arguments.
     """
@@ -86,8 +87,6 @@ class BaseNode(Agent):
         self._storage_folder = folder
         self._gate_file = folder / "gate"
         self._shard_files = shard_files
-        self._shard_exists: Callable[[int], bool] | None = None
-        """A kind of node sets it if the gate is to notice lost files and a missing disk. See `Gate`."""
         self._disk = self._disk or WatchedDisk(folder, has_all_shards=False)
         self._grace = grace
         self._verify_every: float | None = None
@@ -123,6 +122,10 @@ class BaseNode(Agent):
     @abstractmethod
     def _make_port(self, certificates: ServerCertificates | None, admit: Admit) -> NodePort[Any]:
         """Makes the port. Its handlers get their parts from `_wait_until_serving`."""
+
+    @abstractmethod
+    def _open_gate(self, path: Path) -> Gate:
+        """Opens the gate, with ``_shard_files``. It runs in a thread."""
 
     @abstractmethod
     async def _make_parts(self, gate: Gate, storage: Any, certificates: ServerCertificates | None) -> EngineParts:
@@ -191,8 +194,7 @@ class BaseNode(Agent):
 
     async def _start_serving(self, storage: Any, certificates: ServerCertificates | None) -> None:
         assert self._gate_file is not None
-        open_gate = partial(Gate, shard_files=self._shard_files, shard_exists=self._shard_exists)
-        gate = self._gate = await run_in_thread(open_gate, self.store, self.node_id, self._gate_file)
+        gate = self._gate = await run_in_thread(self._open_gate, self._gate_file)
         engine = await self._make_parts(gate, storage, certificates)
         reachability = self._reachability = Reachability(self.store, self.node_id, engine.client, self._times)
         self._problems.add_source(reachability.find_problems)

@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iter
 from contextlib import AbstractContextManager, aclosing, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -49,6 +50,7 @@ from etcdmeta.node.data.streams import Pages
 from etcdmeta.node.failing_requests import FailingRowRequests
 from etcdmeta.node.issued_versions import IssuedVersions
 from etcdmeta.node.metrics import NodeMetrics
+from etcdmeta.node.owner.row_gate import RowGate
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.repair.digest_saving import DigestSaver
 from etcdmeta.node.repair.transfer import RowTransfer
@@ -560,6 +562,9 @@ class DatabaseNode(BaseNode):
 
         routes = () if self._own_routes is None else self._own_routes(self)
         return NodeServer(wait_for_shards, routes, certificates, admit, self._node_metrics.count_error_answer)
+
+    def _open_gate(self, path: Path) -> Gate:
+        return RowGate(self.store, self.node_id, path, shard_files=self._shard_files)
 
     async def _make_parts(
         self, gate: Gate, shards: LocalShards, certificates: ServerCertificates | None

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from etcdmeta import clock
 from etcdmeta.errors import WaitTimedOut
-from etcdmeta.replication.missing_disk import MissingDiskCheck
 from etcdmeta.threads import Threads
 
 _NEVER_ENTERED = (
@@ -22,6 +21,14 @@ Step = Callable[[float], None]
 """Something that blocks, and must happen before a request can enter. It gets the seconds that are left."""
 
 
+class DiskChecks(NamedTuple):
+    """What must succeed before and after a request's block. Each check blocks, so a loop runs it in ``threads``."""
+
+    before: Sequence[Callable[[], None]]
+    after: Sequence[Callable[[], None]]
+    threads: Threads
+
+
 class Admission:
     """A request at a `Gate`, for ``with`` or ``async with``. Entering returns the id of the shard.
 
@@ -29,8 +36,8 @@ class Admission:
     ``reason`` to the sender, for `remote_error`. Leaving raises `ShardDamaged` if the shard has turned out to be
     damaged meanwhile. So confirm a write, and end a response, only after the block.
 
-    If the gate has ``shard_exists``, both also raise `ShardUnavailable` while the disk is missing or cannot answer.
-    With ``async with``, they raise `WaitTimedOut` if that check hangs.
+    Both also raise `ShardUnavailable` while the disk is missing or cannot answer. With ``async with``, they raise
+    `WaitTimedOut` if that check hangs.
 
     Nothing is checked before it is entered. So one that is discarded unused causes a RuntimeWarning, as a coroutine
     does that is never awaited.
@@ -43,6 +50,7 @@ class Admission:
         leave: Callable[[bool], None],
         deadline: Callable[[], float],
         threads: Threads,
+        checks: DiskChecks,
         *,
         leaving_blocks: bool = False,
     ) -> None:
@@ -52,6 +60,7 @@ class Admission:
         self._leave = leave
         self._deadline = deadline
         self._threads = threads
+        self._checks = checks
         self._leaving_blocks = leaving_blocks
         self._was_entered = False
 
@@ -64,9 +73,14 @@ class Admission:
         deadline = self._deadline()
         for step in self._steps():
             self._run(step, deadline)
+        for check in self._checks.before:
+            self._check(check)
         return self._shard_id
 
     def __exit__(self, error_type: object = None, *_: object) -> None:
+        if error_type is None:
+            for check in self._checks.after:
+                self._check(check)
         self._leave(error_type is None)
 
     async def __aenter__(self) -> int:
@@ -74,10 +88,15 @@ class Admission:
         deadline = self._deadline()
         for step in self._steps():  # a step holds nothing, so a cancelled task leaves nothing behind
             await self._threads.run(self._run, step, deadline)
+        for check in self._checks.before:
+            await self._check_in_thread(check)
         return self._shard_id
 
     async def __aexit__(self, error_type: object = None, *_: object) -> None:
         has_succeeded = error_type is None
+        if has_succeeded:
+            for check in self._checks.after:
+                await self._check_in_thread(check)
         if has_succeeded and self._leaving_blocks:
             await self._leave_in_thread()
         else:
@@ -98,67 +117,22 @@ class Admission:
             raise WaitTimedOut(f"shard {self._shard_id} is busy", value=self._shard_id, remedy="try again")
         step(timeout)
 
-
-class DiskChecks(NamedTuple):
-    """The checks that must succeed before and after a request's block. A loop runs them in ``threads``."""
-
-    disk: MissingDiskCheck
-    before: Callable[[], None]
-    after: Callable[[], None]
-    threads: Threads
-
-
-class CheckedAdmission(Admission):
-    """A request at a gate with ``shard_exists``. The other arguments are those of `Admission`."""
-
-    def __init__(self, checks: DiskChecks, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        self._checks = checks
-        self._absences = 0
-
-    def __enter__(self) -> int:
-        shard_id = super().__enter__()
+    def _check(self, check: Callable[[], None]) -> None:
         with self._leaving_on_error():
-            self._check_before()
-        return shard_id
+            check()
 
-    def __exit__(self, error_type: object = None, *_: object) -> None:
-        if error_type is None:
-            with self._leaving_on_error():
-                self._check_after()
-        super().__exit__(error_type)
-
-    async def __aenter__(self) -> int:
-        shard_id = await super().__aenter__()
+    async def _check_in_thread(self, check: Callable[[], None]) -> None:
+        """Waits at most for the gate's timeout. Otherwise requests would pile up on a hanging disk."""
         with self._leaving_on_error():
-            await self._run_check(self._check_before)
-        return shard_id
-
-    async def __aexit__(self, error_type: object = None, *_: object) -> None:
-        if error_type is None:
-            with self._leaving_on_error():
-                await self._run_check(self._check_after)
-        await super().__aexit__(error_type)
-
-    async def _run_check(self, check: Callable[[], None]) -> None:
-        """Runs a check in a thread, within the gate's timeout. Otherwise requests would pile up on a hanging disk."""
-        try:
-            async with asyncio.timeout(self._deadline() - clock.monotonic()):
-                await self._checks.threads.run(check)
-        except TimeoutError:
-            raise WaitTimedOut(
-                f"the check of the files of shard {self._shard_id} has not returned",
-                value=self._shard_id,
-                remedy="use another owner; check this node's disk, and its function shard_exists",
-            ) from None
-
-    def _check_before(self) -> None:
-        self._absences = self._checks.disk.begin_use()
-        self._checks.before()
-
-    def _check_after(self) -> None:
-        self._checks.disk.end_use(self._absences)
-        self._checks.after()
+            try:
+                async with asyncio.timeout(self._deadline() - clock.monotonic()):
+                    await self._checks.threads.run(check)
+            except TimeoutError:
+                raise WaitTimedOut(
+                    f"the check of the files of shard {self._shard_id} has not returned",
+                    value=self._shard_id,
+                    remedy="use another owner; check this node's disk, and its function shard_exists",
+                ) from None
 
     @contextmanager
     def _leaving_on_error(self) -> Iterator[None]:

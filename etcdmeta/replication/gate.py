@@ -20,10 +20,10 @@ from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import find_start_count
 from etcdmeta.model.states import OwnerStatus
-from etcdmeta.replication.admission import Admission, CheckedAdmission, DiskChecks, Step
+from etcdmeta.replication.admission import Admission, DiskChecks, Step
 from etcdmeta.replication.drop_confirmation import NO_SHARD, DropConfirmation
 from etcdmeta.replication.expired_shards import ExpiredShards
-from etcdmeta.replication.gate_checks import GateChecks, check_shard_exists
+from etcdmeta.replication.gate_checks import GateChecks, require_shard_exists
 from etcdmeta.replication.gate_damage import Damage, KnownDamage, make_refusal
 from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.gate_note import GateNote
@@ -60,6 +60,12 @@ class Gate:
 
     Pass the gate to `Copying` too. Any thread and any event loop may use it. Close it, or use it in ``with``.
 
+    ``shard_exists`` is required. It gets the id of a shard, and returns whether the node has its files. So the gate can
+    tell a lost shard from an empty one. It must create nothing. From a shard's first write until its
+    `ShardTransfer.drop` or `ShardTransfer.salvage` it must return True, even if all points are deleted. Keep it cheap:
+    it runs before and after each request, in several threads, and never on an event loop unless you use a plain
+    ``with`` there.
+
     ``path``: a small file, on the same disk as the shards. The first start creates it, which needs etcd, and takes the
     node's shards as they are. If the file is missing or damaged later, and the node owns shards, the constructor raises
     `GateFileLost`. Then an operator must say what became of the ``shard_files``:
@@ -73,12 +79,6 @@ class Gate:
 
     ``timeout``: how many seconds a request may wait at the gate; by default the store's timeout.
 
-    ``shard_exists``: gets the id of a shard, and returns whether the node has its files. With it, the gate and
-    `Copying` notice lost files, a missing disk, and an older image of the disk. It must create nothing. From a shard's
-    first write until its `ShardTransfer.drop` or `ShardTransfer.salvage` it must return True, even if all points are
-    deleted. Keep it cheap: it runs before and after each request, in several threads, and never on an event loop unless
-    you use a plain ``with`` there.
-
     Also raises `WrongCluster`, `NodeIdentityRefused`, `NodeNotFound`, `ConfigurationInvalid`, `Unavailable`.
     """
 
@@ -88,16 +88,16 @@ class Gate:
         node_id: int,
         path: str | Path,
         *,
+        shard_exists: Callable[[int], bool] | None = None,  # A TypeError would not say what to pass.
         shard_files: ShardFiles | None = None,
         timeout: float | None = None,
-        shard_exists: Callable[[int], bool] | None = None,
     ) -> None:
         check_optional_seconds(timeout)
-        check_shard_exists(shard_exists)
         self.node_id = node_id
         self.path = Path(path)
         self._store = store
         self._timeout = timeout
+        self._checks = self._make_checks(shard_exists)
         self._file = GateFile(Path(path))
         try:
             self._file.sync()
@@ -118,7 +118,6 @@ class Gate:
         self._is_closed = False
         self._is_file_failing = False
         self._note = GateNote(self._file.found_note, self._write_note)
-        self._checks = None if shard_exists is None else self._make_checks(shard_exists)
         self._drops = DropConfirmation(store, node_id, self._raise_floor_to_present)
 
     def close(self) -> None:
@@ -188,8 +187,9 @@ class Gate:
                 for use in uses:
                     leaving.callback(self._leave, use, parsed, has_succeeded)
 
-        make = self._choose_admission(uses[0], parsed)
-        return partial(make, parsed.shard_id, enter, leave, self._find_deadline, self._threads)
+        return lambda: Admission(
+            parsed.shard_id, enter, leave, self._find_deadline, self._threads, self._choose_checks(uses[0], parsed)
+        )
 
     def drop(self, shard_id: int) -> Admission:
         """For deleting the files of a shard that the node does not own. `Copying` does this."""
@@ -213,7 +213,7 @@ class Gate:
     def find_disk_problem(self) -> str:
         """Why the gate's folder is not on the disk with which the gate has started. Empty if it is.
 
-        With ``shard_exists``, the gate asks this before and after each request, and fails it if there is a problem.
+        The gate asks this before and after each request, and fails it if there is a problem.
         The call reads the status of one file, so it blocks if the disk hangs.
         """
         return self._file.find_disk_problem()
@@ -273,13 +273,13 @@ class Gate:
 
     def _admission(self, use: _Use, given: Ticket | str) -> Admission:
         ticket = given if isinstance(given, Ticket) else Ticket.parse(given)
-        make = self._choose_admission(use, ticket)
-        return make(
+        return Admission(
             ticket.shard_id,
             partial(self._steps_to_enter, use, ticket),
             partial(self._leave, use, ticket),
             self._find_deadline,
             self._threads,
+            self._choose_checks(use, ticket),
             leaving_blocks=use in _EXCLUSIVE,  # it may delete the marker of a damaged shard
         )
 
@@ -371,27 +371,30 @@ class Gate:
 
     # --- The checks of the disk
 
-    def _make_checks(self, shard_exists: Callable[[int], bool]) -> GateChecks:
-        disk = MissingDiskCheck(self._file.find_disk_problem, self._store.internal.find_agent(self.node_id))
-        return GateChecks(shard_exists, StoredShards(self.path), disk, self.report_damage, self._exclude_removals)
+    def _make_checks(self, shard_exists: Callable[[int], bool] | None) -> GateChecks | None:
+        """Touches no file. Only a `RowGate` returns None."""
+        exists = require_shard_exists(shard_exists)
+        disk = MissingDiskCheck(self.find_disk_problem, self._store.internal.find_agent(self.node_id))
+        return GateChecks(exists, StoredShards(self.path), disk, self.report_damage, self._exclude_removals)
 
-    def _choose_admission(self, use: _Use, ticket: Ticket) -> Callable[..., Admission]:
-        if self._checks is None:
-            return Admission
-        return partial(CheckedAdmission, self._choose_checks(self._checks, use, ticket))
-
-    def _choose_checks(self, checks: GateChecks, use: _Use, ticket: Ticket) -> DiskChecks:
-        shard_id = ticket.shard_id
-        if use in _EXCLUSIVE:
-            end = checks.end_drop if use is _Use.DROP else checks.end_salvage
-            return DiskChecks(checks.disk, lambda: None, partial(end, shard_id), checks.threads)
+    def _choose_checks(self, use: _Use, ticket: Ticket) -> DiskChecks:
+        checks, shard_id, absences = self._checks, ticket.shard_id, 0
+        if checks is None:
+            return DiskChecks((), (), self._threads)
 
         def check_before() -> None:
-            checks.check(shard_id)
-            self._check_damage(self._store.latest(), use, ticket)
+            nonlocal absences
+            absences = checks.disk.begin_use()
+            if use not in _EXCLUSIVE:
+                checks.check(shard_id)
+                self._check_damage(self._store.latest(), use, ticket)
 
-        check_after = checks.confirm_write if use is _Use.WRITE else checks.check
-        return DiskChecks(checks.disk, check_before, partial(check_after, shard_id), checks.threads)
+        def check_after() -> None:
+            checks.disk.end_use(absences)
+            ends = {_Use.WRITE: checks.confirm_write, _Use.DROP: checks.end_drop, _Use.SALVAGE: checks.end_salvage}
+            ends.get(use, checks.check)(shard_id)
+
+        return DiskChecks([check_before], [check_after], checks.threads)
 
     @contextmanager
     def _exclude_removals(self, shard_id: int) -> Iterator[bool]:
@@ -508,7 +511,7 @@ def find_note(gate: Gate) -> GateNote:
 
 
 def find_checks(gate: object) -> GateChecks | None:
-    """Returns the checks of a gate with ``shard_exists``. As an attribute, they would be a public name."""
+    """Returns None for a stand-in or a `RowGate`. As an attribute, the checks would be a public name."""
     return gate._checks if isinstance(gate, Gate) else None  # noqa: SLF001 - the class is in this module
 
 

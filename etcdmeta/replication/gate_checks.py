@@ -1,4 +1,4 @@
-"""`GateChecks`: what a gate with ``shard_exists`` asks of the disk, before and after each use of a shard."""
+"""`GateChecks`: what a gate asks of the disk, before and after each use of a shard."""
 
 from __future__ import annotations
 
@@ -138,12 +138,14 @@ class GateChecks:
             raise ShardUnavailable(problem, value=shard_id, remedy=remedy) from error
 
 
-def check_shard_exists(shard_exists: object) -> None:
-    """Raises `ConfigurationInvalid` unless it is None or a plain function."""
-    if shard_exists is not None and (not callable(shard_exists) or inspect.iscoroutinefunction(shard_exists)):
+def require_shard_exists(shard_exists: Callable[[int], bool] | None) -> Callable[[int], bool]:
+    """Returns it. Raises `ConfigurationInvalid` unless it is a plain function."""
+    if not callable(shard_exists) or inspect.iscoroutinefunction(shard_exists):
         raise ConfigurationInvalid(
-            "invalid value for shard_exists",
+            "a Gate needs the function shard_exists" if shard_exists is None else "invalid value for shard_exists",
             value=type(shard_exists).__name__,
-            rule="it is a plain function, which runs in a thread",
-            remedy="pass a function like `def shard_exists(shard_id): return …`, which is not async",
+            rule="it is a plain function, not async, by which the gate tells a lost shard from an empty one",
+            remedy="pass a function that says whether the node has a shard's files, such as "
+            "shard_exists=lambda shard_id: (folder / str(shard_id)).exists()",
         )
+    return shard_exists

@@ -64,7 +64,7 @@ class CheckedEngine:
     @property
     def _checks(self) -> GateChecks:
         checks = find_checks(self._get_gate())
-        assert checks is not None  # The gate has `exists`.
+        assert checks is not None
         return checks
 
     def require_disk(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Coroutine, Iterable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from etcdmeta.agent.config import AgentConfig
@@ -88,7 +89,6 @@ class ShardServer(BaseNode):
         self._trusts_loopback = False  # Its program opens the HTTP port for metrics, and may never create an admin.
         self._on_failure = on_failure
         self._engine = CheckedEngine(engine, self._get_gate)
-        self._shard_exists = self._engine.exists
         failing = self._watch_requests(FailingRequests)
         self._requests = RequestMetrics(self._metrics.registry, self._load_meter, failing, lambda: self.store)
 
@@ -158,6 +158,9 @@ class ShardServer(BaseNode):
             return (await self._wait_until_serving()).owner
 
         return EntryPort(wait_for_owner, certificates, admit, self._times)
+
+    def _open_gate(self, path: Path) -> Gate:
+        return Gate(self.store, self.node_id, path, shard_exists=self._engine.exists, shard_files=self._shard_files)
 
     async def _make_parts(
         self, gate: Gate, storage: EngineCalls, certificates: ServerCertificates | None

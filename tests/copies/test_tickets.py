@@ -9,7 +9,7 @@ import pytest
 
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication import Gate
-from tests.copies.shard_files import copying_node, make_transfer, rig_with_files
+from tests.copies.shard_files import copying_node, folder_of, make_transfer, rig_with_files
 from tests.rigs.transfers import DirectoryTransfer
 
 
@@ -36,9 +36,15 @@ def test_ignored_ticket_is_logged(local, tmp_path, caplog, use_job, gated_nodes,
             use_job(job)
             await super().copy(job)
 
+    def open_gate(node):
+        def exists(shard_id):
+            return (folder_of(place, node) / str(shard_id)).exists()
+
+        return Gate(place.store, node, tmp_path / f"gate-{node}", shard_exists=exists)
+
     place = rig_with_files(local, tmp_path)
     with ExitStack() as stack:
-        gates = {node: stack.enter_context(Gate(place.store, node, tmp_path / f"gate-{node}")) for node in gated_nodes}
+        gates = {node: stack.enter_context(open_gate(node)) for node in gated_nodes}
         with copying_node(place, 2, make_transfer(place, 2, MyTransfer), gate=gates.get(2)):
             place.store.begin_copy(1, 1, 2)
             place.wait_status(2, OwnerStatus.ACTIVE)

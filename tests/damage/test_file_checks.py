@@ -167,9 +167,8 @@ def test_a_node_whose_last_start_has_not_offered_checks_is_not_awaited(site):
 @pytest.mark.long
 def test_an_unchecked_node_is_named_only_if_the_yes_relies_on_it(site):
     start(site, 2)
-    start(site, 3, check=None)
     assert admin.ok_to_stop(site.store, 1).unchecked_nodes == ()
-    assert_unchecked(admin.ok_to_stop(site.store, 1, 2), "has not opted in")
+    assert_unchecked(admin.ok_to_stop(site.store, 1, 2), "cannot push its rows")
 
 
 @pytest.mark.long

@@ -12,9 +12,9 @@ from etcdmeta.node.data.batches import from_rows, key_at
 from etcdmeta.node.data.digests import Comparison
 from etcdmeta.node.data.pages import PAGE_ROWS
 from etcdmeta.node.data.rows import FIRST_KEY
+from etcdmeta.node.owner.row_gate import RowGate
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.storage.shards import LocalShards
-from etcdmeta.replication import Gate
 from etcdmeta.replication.tickets import make_destination
 from tests.damage import faults
 from tests.damage.checked_shards import CheckedShard
@@ -54,7 +54,7 @@ def test_a_stream_outlives_its_owner_but_not_the_files(meta_store, tmp_path, kin
             with pytest.raises(errors.StaleRoute, match="removed"):
                 await anext(pages)
 
-    with Gate(meta_store, 1, tmp_path / "gate") as gate:
+    with RowGate(meta_store, 1, tmp_path / "gate") as gate:
         asyncio.run(stall(gate))
 
 

@@ -23,9 +23,9 @@ from etcdmeta.node.data.batches import from_rows, to_rows
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import open_points
 from etcdmeta.node.data.rows import compute_checksum
+from etcdmeta.node.owner.row_gate import RowGate
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.storage.shards import LocalShards
-from etcdmeta.replication import Gate
 from etcdmeta.replication.tickets import make_destination
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, TIMEOUT
@@ -263,7 +263,7 @@ def test_cancelled_write_stays_in_the_gate_until_the_storage_returns(meta_store,
         assert running.cancelled()
         shards.close()
 
-    with Gate(meta_store, 1, tmp_path / "gate", timeout=0.1) as gate:
+    with RowGate(meta_store, 1, tmp_path / "gate", timeout=0.1) as gate:
         asyncio.run(cancel_a_write(gate))
     assert (storage.times(ticket.shard_id), storage.overlaps) == ([ROW.time], [])
 

@@ -12,12 +12,13 @@ from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.node_jobs import NodeJobs
 from etcdmeta.node import Row
 from etcdmeta.node.data.batches import from_rows
+from etcdmeta.node.owner.row_gate import RowGate
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import DEFAULT_TIMES
 from etcdmeta.node.wire.peers import Peers
-from etcdmeta.replication import AsyncRouter, Gate
+from etcdmeta.replication import AsyncRouter
 from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 from tests.rigs.memory_storage import MemoryStorage
 from tests.rigs.nodes import NOW, make_points
@@ -28,7 +29,7 @@ from tests.rigs.simulated_time import Clock, simulate
 def gate(meta_store, tmp_path):
     meta_store.add_node("db-1:8088")
     meta_store.create_database("metrics")
-    with Gate(meta_store, 1, tmp_path / "gate") as gate:
+    with RowGate(meta_store, 1, tmp_path / "gate") as gate:
         yield gate
 
 

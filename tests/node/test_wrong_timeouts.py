@@ -27,7 +27,7 @@ CALLS = {
     "async changes": lambda node: AsyncMetaStore(node.store).changes,
     "config": lambda _: partial(AgentConfig, endpoints=("localhost:1",)),
     "router": lambda node: lambda timeout: Router(node.store, print, send_timeout=timeout),
-    "gate": lambda node: partial(Gate, node.store, 1, node.config.data_dir / "other-gate"),
+    "gate": lambda node: partial(Gate, node.store, 1, node.config.data_dir / "other-gate", shard_exists=bool),
     "drain": lambda node: partial(admin.drain, node.store, 1),
     "health": lambda node: partial(admin.health, node.store),
     "shard_status": lambda node: lambda timeout: admin.shard_status(node.store, max_age=timeout),

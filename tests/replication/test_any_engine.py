@@ -1,4 +1,4 @@
-"""With ``shard_exists``, the copies of an engine are safe although it has only copy, drop and shards."""
+"""With a gate, the copies of an engine are safe although it has only copy, drop and shards."""
 
 import asyncio
 import threading
@@ -62,8 +62,8 @@ def wait_for_count(db, node, action):
     db.store.wait_for(lambda now: find_start_count(now, node.id) > before, TIMEOUT)
 
 
-def restart(db, node, **options):
-    node.open_gate(**options)
+def restart(db, node):
+    node.open_gate()
     wait_for_count(db, node, node.start)
 
 
@@ -89,17 +89,17 @@ def test_a_waiting_salvage_does_not_hide_the_damage_from_an_export(db, monkeypat
     release = Gate._release
 
     def release_and_salvage(gate, *request):
-        monkeypatch.undo()
         release(gate, *request)
-        with gate.salvage(1):
-            pass
+        if not gate._inside:
+            monkeypatch.undo()
+            with gate.salvage(1):
+                pass
 
     def report_damage(shard_id):
         node.gate.report_damage(shard_id, "a bad line")
         node.store.execute(ReportDamage(shard_id=shard_id, node_id=node.id, reason="a bad line"))
         monkeypatch.setattr(Gate, "_release", release_and_salvage)
 
-    node.open_gate(shard_exists=None)
     node.during_export = report_damage
     with pytest.raises(errors.ShardDamaged):
         asyncio.run(node.export(db.ticket(1)))
@@ -297,16 +297,9 @@ def test_a_write_is_not_confirmed_if_its_files_vanish_meanwhile(db, is_first):
     assert bool(node.gate.damaged_shards()) != is_first
 
 
-def test_without_the_option_a_shard_may_lose_its_files(db):
-    (node,) = db.create(nodes=1, replicas=1)
-    node.open_gate(shard_exists=None)
-    node.file(1).unlink()
-    assert node.read(db.ticket(1)) == set()
-
-
 @pytest.mark.long
 @pytest.mark.usefixtures("_no_search")
-def test_with_share_the_option_answers_a_check_of_the_files(db):
+def test_with_share_the_gate_answers_a_check_of_the_files(db):
     node, _ = db.create(nodes=2, replicas=2)
     node.can_share = True
     restart(db, node)
@@ -482,18 +475,6 @@ def test_an_image_from_before_the_first_count_is_noticed_and_a_new_file_is_none(
 
 
 @pytest.mark.long
-def test_an_older_image_heals_after_the_option_was_removed(db):
-    node, _ = db.create(nodes=2, replicas=2)
-    image = node.take_image()
-    restart(db, node)
-    db.write()
-    node.put_back(image)
-    restart(db, node, shard_exists=None)
-    wait_until_healed(db, node)
-    assert not node.gate.has_missed_a_start(db.store.latest())
-
-
-@pytest.mark.long
 def test_a_refused_count_holds_up_no_healing_and_is_made_up_for(db, monkeypatch):
     node, _ = db.create(nodes=2, replicas=2)
     refused = refuse_as_invalid(monkeypatch, CountWithoutPush)
@@ -522,11 +503,12 @@ def fails(_shard_id):
     raise ValueError("password=geheim")
 
 
-@pytest.mark.parametrize("shard_exists", [True, exists_later])
-def test_the_option_must_be_a_plain_function(db, shard_exists):
-    with pytest.raises(errors.ConfigurationInvalid, match="shard_exists"):
-        Gate(db.store, 1, db.folder / "gate", shard_exists=shard_exists)
-    assert list(db.folder.iterdir()) == []
+@pytest.mark.parametrize("options", [{}, *({"shard_exists": wrong} for wrong in (None, True, exists_later))])
+def test_a_gate_needs_a_plain_function(meta_store, tmp_path, options):
+    with pytest.raises(errors.ConfigurationInvalid, match="shard_exists") as raised:
+        Gate(meta_store, 1, tmp_path / "gate", **options)
+    assert "shard_exists=lambda" in raised.value.remedy
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize(

@@ -94,7 +94,7 @@ def test_an_owner_remembers_the_drop_after_a_restart_with_an_old_cache(db, monke
     node.gate.close()
     monkeypatch.setattr(node.store, "latest", lambda: old_cache)
     with (
-        Gate(node.store, 1, node.gate.path, timeout=0.05) as gate,
+        Gate(node.store, 1, node.gate.path, shard_exists=node.exists, timeout=0.05) as gate,
         pytest.raises(errors.WaitTimedOut),
         gate.admit(ticket),
     ):
@@ -109,7 +109,7 @@ def test_an_owner_that_was_away_confirms_when_it_starts(db):
     with pytest.raises(errors.DropNotSeen):
         db.store.create_database("metrics")
     db.set_live(1)
-    with Gate(node.store, 1, node.gate.path):
+    with Gate(node.store, 1, node.gate.path, shard_exists=node.exists):
         db.store.create_database("metrics")
 
 
@@ -119,7 +119,7 @@ def test_an_owner_confirms_when_it_uses_its_gate_again(db):
     db.store.drop_database("metrics")
     db.store.execute(SetGateUse(node_id=1, uses_gate=False))
     node.store.read_consistent()
-    with Gate(node.store, 1, node.gate.path):
+    with Gate(node.store, 1, node.gate.path, shard_exists=node.exists):
         db.store.execute(SetGateUse(node_id=1, uses_gate=True))
         db.store.create_database("metrics")
 
@@ -154,7 +154,7 @@ def test_an_import_waits_like_a_creation(db):
         run_import(db.store, request)
     assert db.store.latest().find_database("db0") is None
     db.set_live(1)
-    with Gate(node.store, 1, node.gate.path):
+    with Gate(node.store, 1, node.gate.path, shard_exists=node.exists):
         assert run_import(db.store, request).state == "done"
 
 

@@ -11,7 +11,6 @@ import pytest
 from etcdmeta import errors
 from etcdmeta.replication import Gate
 from etcdmeta.store.cache_file import save_snapshot
-from etcdmeta.threads import Threads
 from tests.replication.database import NOW, Database
 from tests.store.worlds import etcd_world
 
@@ -37,11 +36,11 @@ def test_tickets_for_others_are_refused(db):
 @pytest.mark.long
 def test_owner_that_copies_takes_only_writes(db):
     db.create(nodes=1, replicas=1)
-    gate = db.add_node().gate
+    node = db.add_node()
     db.store.begin_copy(1, 1, 2)
     ticket = db.ticket(2)
-    assert enter(gate.admit(ticket)) == 1
-    for admission in (gate.read(ticket), gate.export(ticket), gate.drop(1)):
+    node.receive(ticket, [])
+    for admission in (node.gate.read(ticket), node.gate.export(ticket), node.gate.drop(1)):
         with pytest.raises(errors.StaleRoute):
             enter(admission)
 
@@ -78,7 +77,8 @@ def test_a_drop_leaves_the_gate_although_no_thread_can_start(db, monkeypatch):
 
     async def drop(patch):
         async with node.gate.drop(999):
-            patch.setattr(Threads, "run", Mock(side_effect=RuntimeError("can't start new thread")))
+            threads = Mock(run=Mock(side_effect=RuntimeError("can't start new thread")))
+            patch.setattr("etcdmeta.replication.admission.Threads", lambda _name: threads)
 
     with monkeypatch.context() as patch:
         asyncio.run(drop(patch))
@@ -218,7 +218,7 @@ def test_first_start_of_an_existing_database(db, tmp_path):
     db.store.create_shard_group("metrics", "", NOW)
     old = db.ticket(1)
     db.store.begin_copy(1, 1, db.store.add_node("db-2:8088").id)
-    with Gate(db.store, 1, tmp_path / "gate") as gate:
+    with Gate(db.store, 1, tmp_path / "gate", shard_exists=lambda _: True) as gate:
         assert enter(gate.admit(db.ticket(1))) == 1
         with pytest.raises(errors.StaleRoute):
             enter(gate.admit(old))
@@ -229,11 +229,11 @@ def test_first_start_of_an_existing_database(db, tmp_path):
 def test_file_belongs_to_one_gate(db, meta_store, tmp_path):
     one, _ = db.create(nodes=2, replicas=2)
     with pytest.raises(errors.NodeAlreadyRunning):
-        Gate(db.store, 1, one.gate_file)
+        Gate(db.store, 1, one.gate_file, shard_exists=one.exists)
     with one.gate.admit(db.ticket(1)):
         one.gate.close()
         with pytest.raises(errors.NodeAlreadyRunning):  # its exports would not wait for this write
-            Gate(db.store, 1, one.gate_file)
+            Gate(db.store, 1, one.gate_file, shard_exists=one.exists)
     for error, arguments in [
         (errors.NodeIdentityRefused, (db.store, 2, one.gate_file)),
         (errors.WrongCluster, (meta_store, 1, one.gate_file)),
@@ -241,7 +241,7 @@ def test_file_belongs_to_one_gate(db, meta_store, tmp_path):
         (errors.ConfigurationInvalid, (db.store, 1, tmp_path / "no" / "folder")),
     ]:
         with pytest.raises(error):
-            Gate(*arguments)
+            Gate(*arguments, shard_exists=one.exists)
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""A database with one file of lines for each shard. It has the gate's option, and no rule of its own."""
+"""A database with one file of lines for each shard. It has a gate, and no rule of its own."""
 
 import shutil
 from dataclasses import replace

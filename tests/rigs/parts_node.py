@@ -32,7 +32,7 @@ class Node(ShardTransfer):
         self.before_share = None
         """Awaited with each job."""
         self.on_check = None
-        """Awaited with the shards of each file check. Without it, the node does not offer such checks."""
+        """Awaited with the shards of each file check. Without it, only the gate looks."""
         self.after_share = {}
         """By shard id, a coroutine function that runs after the points are sent. It may return the result."""
 
@@ -44,7 +44,8 @@ class Node(ShardTransfer):
     def open_gate(self, **options):
         if self.gate:
             self.gate.close()
-        self.gate = self._rig.resources.enter_context(Gate(self.store, self.id, self.gate_file, **options))
+        gate = Gate(self.store, self.id, self.gate_file, shard_exists=self.exists, **options)
+        self.gate = self._rig.resources.enter_context(gate)
 
     def start(self, transfer=None, **options):
         """Starts `Copying`, with the gate if it is open. ``options``: its own, and ``can_share``."""
@@ -91,6 +92,9 @@ class Node(ShardTransfer):
         wait_until(lambda: set(self.points) == set(shard_ids), lambda: f"it has the shards {list(self.points)}")
 
     # --- What routers and `Copying` call
+
+    def exists(self, shard_id):
+        return shard_id in self.points
 
     def receive(self, ticket, points):
         if self.error:

@@ -12,8 +12,8 @@ from unittest.mock import Mock, patch
 import pytest
 
 from etcdmeta.agent.datadir import DataDirectory, find_identity
+from etcdmeta.node.owner.row_gate import RowGate
 from etcdmeta.reference.parquet import ParquetStorage, block_plans, compaction
-from etcdmeta.replication import Gate
 from etcdmeta.replication.markers import MarkerFolder
 from tests.reference.test_parquet import QUIET_SECONDS, SHARD, compact, listed_blocks, make_storage, read, write
 from tests.reference.test_parquet_blocks import (
@@ -92,12 +92,12 @@ def test_a_marker_stays_in_a_folder_that_another_thread_has_not_synced_yet(disk)
 def test_what_a_gate_finds_after_a_kill_stays(disk, meta_store):
     meta_store.add_node("db-1:8088")
     path, markers = disk.folder / "gate", MarkerFolder(disk.folder / "gate.damaged")
-    with Gate(meta_store, 1, disk.folder / "unrenamed") as killed:
+    with RowGate(meta_store, 1, disk.folder / "unrenamed") as killed:
         markers.add(6)
     killed.path.rename(path)
     markers.file(7).touch()
 
-    Gate(meta_store, 1, path).close()
+    RowGate(meta_store, 1, path).close()
     disk.lose_unsynced(loss=1)
     assert path.exists()
     assert markers.list_ids() == {6, 7}
@@ -107,22 +107,22 @@ def test_a_gate_keeps_the_floor_that_a_killed_process_has_written_in_place(disk,
     """A gate does that on a full disk."""
     meta_store.add_node("db-1:8088")
     path = disk.folder / "gate"
-    Gate(meta_store, 1, path).close()
+    RowGate(meta_store, 1, path).close()
     meta_store.create_database("later")
-    with Gate(meta_store, 1, disk.folder / "later") as killed:
+    with RowGate(meta_store, 1, disk.folder / "later") as killed:
         later_floor = killed.path.read_bytes()
     path.write_bytes(later_floor)
 
-    Gate(meta_store, 1, path).close()
+    RowGate(meta_store, 1, path).close()
     disk.lose_unsynced(loss=1)
     assert path.read_bytes() == later_floor
 
 
 def test_a_gate_that_cannot_sync_starts_with_a_warning(disk, meta_store, caplog):
     meta_store.add_node("db-1:8088")
-    Gate(meta_store, 1, disk.folder / "gate").close()
+    RowGate(meta_store, 1, disk.folder / "gate").close()
     disk.on_sync = Mock(side_effect=OSError(errno.EIO, "Input/output error"))
-    Gate(meta_store, 1, disk.folder / "gate").close()
+    RowGate(meta_store, 1, disk.folder / "gate").close()
     assert "cannot sync the gate's files" in caplog.text
 
 

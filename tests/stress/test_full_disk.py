@@ -88,7 +88,7 @@ def test_full_disk_does_not_bring_back_a_missing_gate_file(disk, tmp_path):
 
 def test_older_disk_stays_suspect_until_its_damage_is_recorded(disk, meta_store, tmp_path):
     node_id = meta_store.add_node("127.0.0.1:1").id
-    with Gate(meta_store, node_id, tmp_path / "gate") as gate:
+    with Gate(meta_store, node_id, tmp_path / "gate", shard_exists=lambda _: False) as gate:
         meta_store.execute(CountStart(node_id=node_id, starts=gate.count_start(meta_store.snapshot()) + 1))
         snapshot, disk.lacks = meta_store.snapshot(), "inodes"
         gate.report_damage(7, "the disk is older")
@@ -97,7 +97,7 @@ def test_older_disk_stays_suspect_until_its_damage_is_recorded(disk, meta_store,
         assert gate.has_missed_a_start(snapshot)
         disk.lacks = None
         gate.count_start(snapshot)
-    with Gate(meta_store, node_id, tmp_path / "gate") as gate:
+    with Gate(meta_store, node_id, tmp_path / "gate", shard_exists=lambda _: False) as gate:
         assert gate.damaged_shards() == {7: "the disk is older"}
 
 

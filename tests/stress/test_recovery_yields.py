@@ -235,6 +235,7 @@ def cluster(etcd_cluster, etcd_prefix, tmp_path):
 def admit_write(cluster, node, shard_id):
     snapshot = cluster.store.read_consistent()
     to = make_destination(snapshot, snapshot.group_of_shard(shard_id), snapshot.shard(shard_id), node.id)
+    node.points.setdefault(shard_id, set())
     return node.gate.admit(to.ticket)
 
 
