@@ -259,7 +259,7 @@ class Agent:
         return self._clock.now()
 
     def fence(self) -> Fence | None:
-        """The fence for what the node commits, for example ``Copying(…, fence=agent.fence)``.
+        """The fence for what the node commits. A `Copying` with this agent's `store` uses it by default.
 
         A fenced commit fails if the node is not live any more. None if the node may not be live. Thread-safe.
         """

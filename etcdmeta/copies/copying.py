@@ -73,8 +73,8 @@ class Copying:
     - ``verify_every``: if the transfer can `ShardTransfer.share`, all shards are verified within so many seconds. None
       turns off all verification in the background.
     - ``fence``: returns the liveness of the node, which its commits must compare. While it returns None, commits wait.
-      So if another instance of the node has taken over, this one changes and deletes nothing. Use `AgentFence`, or
-      ``Agent.fence`` if the agent runs in this process. Without ``fence``, commits compare nothing of this kind.
+      So if another instance of the node has taken over, this one changes and deletes nothing. If ``store`` is that of
+      the node's `Agent`, the default is its fence. Otherwise use `AgentFence`, or commits compare nothing of this kind.
     - ``clock``, ``monotonic``: for tests. ``times``: only for the tests of etcdmeta.
 
     Nothing about running copies is remembered between runs, because the owners' statuses contain everything:
@@ -106,6 +106,8 @@ class Copying:
     ) -> None:
         _check_gate(store, node_id, gate)
         check_period(verify_every)
+        if fence is None and (agent := store.internal.find_agent(node_id)) is not None:
+            fence = agent.fence
         context = JobContext(
             store,
             node_id,

@@ -8,12 +8,13 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.cluster import AcceptRestore
 from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore, is_restore_incomplete
 from etcdmeta.consensus.base import Strategy
+from etcdmeta.consensus.leased_key import Fence
 from etcdmeta.errors import EtcdMetaError, InvalidInput, StoreClosed, Unavailable, WaitTimedOut
 from etcdmeta.model.epochs import ID_MARGIN, KnownHistory
 from etcdmeta.model.snapshot import Snapshot
@@ -29,6 +30,12 @@ from etcdmeta.store.listeners import Publication
 from etcdmeta.store.local_cache import LocalCache
 from etcdmeta.store.operations import Clock, Operation, Outcome, SystemClock, check_operation_id, operation_time
 from etcdmeta.supervision import Supervisor
+
+
+class NodeAgent(ProblemReports, Protocol):
+    """What a gate and `Copying` need of an `Agent`, which describes the methods."""
+
+    def fence(self) -> Fence | None: ...
 
 
 def _find_no_agent(_node_id: int) -> None:
@@ -48,8 +55,8 @@ class StoreInternals:
     """Entered for each submission. Agents measure their commands with it."""
     clock: Clock = field(default_factory=SystemClock)
     """The real time, for all that works with this store. An agent sets one that other nodes can correct."""
-    find_agent: Callable[[int], ProblemReports | None] = _find_no_agent
-    """Returns the agent of the node with this id, if this is its store. A gate reports a missing disk to it."""
+    find_agent: Callable[[int], NodeAgent | None] = _find_no_agent
+    """Returns the agent of the node with this id, if this is its store."""
     tokens: tuple[str, ...] = field(default=(), repr=False)
     """The nodes' tokens for all that works with this store and asks an agent itself."""
 

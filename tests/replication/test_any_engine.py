@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
@@ -369,7 +370,7 @@ def test_a_copy_and_a_write_fail_if_the_disk_was_missing_in_between(db):
 
 
 @pytest.mark.long
-def test_an_agent_in_the_same_process_reports_the_missing_disk(db, etcd_cluster, etcd_prefix):
+def test_an_agent_in_the_same_process_fences_the_commits_and_reports_the_missing_disk(db, etcd_cluster, etcd_prefix):
     config = AgentConfig(
         endpoints=etcd_cluster.endpoints,
         cluster=etcd_prefix,
@@ -382,7 +383,9 @@ def test_an_agent_in_the_same_process_reports_the_missing_disk(db, etcd_cluster,
         node = db.attach(db.store.read_consistent().node(agent.node_id), agent.store)
         db.store.create_database("metrics")
         db.write()
+        agent.fence = Mock(wraps=agent.fence)
         wait_for_count(db, node, lambda: node.start(file_search=0.02, raise_start_count=3600))
+        assert agent.fence.called
         node.unmount()
         db.store.wait_for(lambda now: now.storage_problem(node.id, "missing"), TIMEOUT)
         node.mount()
