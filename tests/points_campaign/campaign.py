@@ -81,8 +81,8 @@ class Round:
             self._collect_figures()
 
     def _start(self, resources):
-        replicas = 2 if self.seed % 3 else 3
-        self.note(f"starting a cluster: seed {self.seed}, {replicas} replicas, in {self.folder}")
+        replicas = 2 if self.seed % 3 else None
+        self.note(f"starting a cluster: seed {self.seed}, {replicas or 'default'} replicas, in {self.folder}")
         etcd = resources.enter_context(Cluster(3, unsafe_no_fsync=True, extra_args=["--heartbeat-interval=200"]))
         program = [*node_program.PROGRAM, *(["--without", self.options.without] if self.options.without else [])]
         nodes = resources.enter_context(reference_nodes(4, self.folder, program=program))

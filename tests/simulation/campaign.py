@@ -5,6 +5,7 @@ import itertools
 import math
 import random
 import time
+from contextlib import ExitStack
 from functools import partial
 from unittest.mock import patch
 
@@ -48,7 +49,17 @@ from tests.simulation.operator import Operator
 from tests.simulation.races import RACES
 from tests.simulation.scene import Tools
 from tests.simulation.small_deletions import SmallDeletions
-from tests.simulation.themes import LANES, PLAYED_ONCE, THEMES, choose_lanes, choose_theme, is_turn_of_large_cluster
+from tests.simulation.themes import (
+    HALF_WORKING,
+    LANES,
+    LOST_MACHINE,
+    PLAYED_ONCE,
+    THEMES,
+    choose_lanes,
+    choose_theme,
+    is_turn_of_defaults,
+    is_turn_of_large_cluster,
+)
 from tests.simulation.trace import EVENT, Trace
 from tests.simulation.world.etcd import Etcd, EtcdClient
 from tests.simulation.world.network import LinkFault, Network
@@ -76,7 +87,10 @@ _SHORT_TIMES = {
     "problem_look": 2.0,
 }
 """Most seeds have these, so that an owner can be marked and return many times in one run."""
+DEFAULTS = ("default", "late")
+"""With these, the database names no replicas, and most requests no ``min_copies``."""
 _LARGE_SIZES = (21, 50, 1000, 1000)
+_MOVING_LANES = {"move", "burst", *RACES}
 _PATIENCE_SECONDS = 300.0
 _SHORT_PATIENCE_SECONDS = 100.0
 _CENSUS_SECONDS = 10.0
@@ -102,9 +116,13 @@ class Campaign:
             "verify_every": dice.choice((20, DEFAULT_VERIFY_EVERY_SECONDS, DEFAULT_VERIFY_EVERY_SECONDS)),
             "times": NodeTimes(quiet_window=dice.choice(QUIET_SECONDS), **times),
         }
-        self._replicas = dice.choice((2, 2, 3))
+        has_defaults = is_turn_of_defaults(seed) or LOST_MACHINE in self._lanes
+        self._replicas = options.replicas or dice.choice(("default", *DEFAULTS) if has_defaults else ("2", "2", "3"))
+        copies = 3 if self._replicas in DEFAULTS else int(self._replicas)
+        # A move needs a spare node. Without one, the defaults have the cluster that most users begin with.
+        has_spare = self._replicas not in DEFAULTS or _MOVING_LANES.intersection(self._lanes) or dice.random() < 0.3
         # Only with more than five nodes does a large cluster have some that leave the reports to others.
-        count = dice.choice((5, 6, 7)) if dice.random() < 0.08 else self._replicas + 1
+        count = dice.choice((5, 6, 7)) if dice.random() < 0.08 else copies + bool(has_spare)
         size = dice.choice(_LARGE_SIZES) if count > 5 or is_turn_of_large_cluster(seed) else None
         self._size = options.size or size
         node_ids = range(1, 1 + (options.nodes or count))
@@ -116,11 +134,11 @@ class Campaign:
         self.trace = Trace()
         self._etcd.observers.append(self.trace.note_changes)
         self._cluster = Cluster(self._etcd, self._nodes)
-        self.checker = Checker(self._cluster, self.trace)
+        self.checker = Checker(self._cluster, self.trace, None if self._replicas in DEFAULTS else 1)
         patience = _SHORT_PATIENCE_SECONDS if self._has_short_times else _PATIENCE_SECONDS
         self.stage = Stage(None, self._nodes, self.checker, partial(self.trace.note, EVENT), patience)
         self._moments = Moments(self._cluster, THEMES[theme].moments.split())
-        self._load = Load(self.stage, self._clients, self._replicas)
+        self._load = Load(self.stage, self._clients, copies)
         self._removals, self._pushes = RemovalChecks(self._cluster), PushChecks(self._cluster)
         self._operator = Operator(self.stage, self._cluster, self._pushes)
         GateChecks(self._cluster, self._moments)
@@ -159,7 +177,6 @@ class Campaign:
 
     def _start_cluster(self):
         dice, stage = self._dice, self.stage
-        replicas = self._replicas
         # With small pages, the few rows of a run take several steps to read or copy, as a real shard's do.
         page_rows = dice.choice((16, 16, pages.PAGE_ROWS))
         for module in (fetching, column_digests):
@@ -170,7 +187,7 @@ class Campaign:
         if dice.random() < 0.2:
             stage.note("damaged copies are salvaged, even if they could be discarded")
             wrap(RowHealing, "_is_replaceable", _compare_and_keep)
-        stage.note(f"{len(self._nodes)} nodes, {replicas} replicas, pages of {page_rows} rows")
+        stage.note(f"{len(self._nodes)} nodes, replicas: {self._replicas}, pages of {page_rows} rows")
         stage.note("a grace period of {grace:g} s, verification within {verify_every:g} s".format(**self._options))
         stage.note(f"{'short' if self._has_short_times else 'default'} times; events: {' '.join(self._lanes)}")
         if self._size:
@@ -179,20 +196,59 @@ class Campaign:
             self.checker.figures["large clusters"] += self._size > MAX_NODES_OF_SMALL_CLUSTER
         stage.store = MetaStore(EtcdClient(self._etcd), actor="operator")
         stage.store.init_cluster()
-        for node in self._nodes:
-            node.disk.usual_seconds = node.disk.seconds = dice.choice((0.004, 0.004, 0.04))
-            node.start()
-            stage.wait_until(lambda node=node: node.is_ready, f"node {node.id} is not ready")
-            assert node.program.node_id == node.id
-            self.trace.note(node.name, f"its storage is {type(node.storage).__name__}")
-        stage.store.create_database(DATABASE, replicas=replicas, group_duration=GROUP_DURATION)
+        early = dice.choice((1, 1, 2)) if self._replicas == "late" else len(self._nodes)
+        self._start_nodes(self._nodes[:early])
+        self.checker.figures["defaults"] += self._replicas in DEFAULTS
+        named = {} if self._replicas in DEFAULTS else {"replicas": int(self._replicas)}
+        stage.store.create_database(DATABASE, group_duration=GROUP_DURATION, **named)
         self._load.fill_shards(dice)
         time.sleep(3 * self._options["times"].quiet_window)  # The nodes save the digests of these rows.
+        self._start_nodes(self._nodes[early:])
+        if self._replicas == "late":
+            self._wait_for_further_copies(self._nodes[early:])
         # A distant etcd widens each gap between a decision and its commit, and costs no further steps.
         distance = LinkFault(delay=dice.choice((0, 0.03, 0.1)))
         for node in self._nodes:
             for link in itertools.permutations((node, self._etcd.machine)):
                 self._etcd.network.faults[link].append(distance)
+
+    def _start_nodes(self, nodes):
+        for node in nodes:
+            node.disk.usual_seconds = node.disk.seconds = self._dice.choice((0.004, 0.004, 0.04))
+            node.start()
+            self.stage.wait_until(lambda node=node: node.is_ready, f"node {node.id} is not ready")
+            assert node.program.node_id == node.id
+            self.trace.note(node.name, f"its storage is {type(node.storage).__name__}")
+
+    def _wait_for_further_copies(self, new_nodes):
+        """Most faults begin together with the first of them. Some lanes need all three copies."""
+        cluster = self._cluster
+        if {HALF_WORKING, LOST_MACHINE, *RACES}.intersection(self._lanes):
+            self.stage.wait_until(lambda: not self._find_too_few_copies(), "the shards lack their further copies")
+        else:
+            self.stage.wait_until(cluster.find_moving_shards, "no further copy is planned")
+            spawn("further copies", self._prolong_further_copies, new_nodes, self._make_dice("further copies"))
+
+    def _prolong_further_copies(self, new_nodes, dice):
+        """A copy of so few rows would otherwise end before any write or fault meets it."""
+        copies = [node.copy(shard.id) for node in new_nodes for shard in self._cluster.list_shards()]
+        with ExitStack() as delays:
+            for copy in copies:
+                delays.enter_context(copy.node.disk.delaying(copy.shard_id, dice.choice((0.3, 1))))
+            for _ in range(16):
+                spawn("writer", self._load.write_beside, dice.choice(copies), dice)
+                time.sleep(0.5)
+
+    def _find_too_few_copies(self):
+        """It does not trust the stored number of a policy that names none."""
+        cluster = self._cluster
+        wanted = min(3, sum(node.takes_shards for node in cluster.snapshot.nodes()))
+        shards = cluster.list_shards() if self._replicas in DEFAULTS else ()
+        return [
+            f"shard {each.id} has fewer than {wanted} copies"
+            for each in shards
+            if cluster.count_complete(each) < wanted
+        ]
 
     def _make_tools(self):
         stage, cluster, operator = self.stage, self._cluster, self._operator
@@ -234,7 +290,7 @@ class Campaign:
         self.stage.note("the cluster is healthy")
 
     def _find_unhealthy(self, lanes):
-        reasons = find_unsettled(self._etcd.snapshot)
+        reasons = find_unsettled(self._etcd.snapshot) + self._find_too_few_copies()
         reasons += [f"the lane {lane.name} still waits" for lane in lanes if lane.is_alive()]
         reasons += [f"shard {injury.shard_id} has not healed" for injury in self.checker.list_open_injuries()]
         reasons += [*self._pushes.find_overdue().values(), *self._removals.find_unlisted()]

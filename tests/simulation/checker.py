@@ -23,10 +23,12 @@ class Checker(AnswerChecker):
     """It is also the `PointLog` of all lanes.
 
     It looks for a point on the disks when that is acknowledged, and again whenever its shard's owners change.
+    ``min_copies``: for the writes that name none.
     """
 
-    def __init__(self, cluster, trace):
+    def __init__(self, cluster, trace, min_copies):
         super().__init__()
+        self.min_copies = min_copies
         self.findings = scheduler.findings
         self._cluster, self._etcd, self._nodes, self._trace = cluster, cluster.etcd, cluster.nodes, trace
         self._given_up = set()
@@ -49,10 +51,11 @@ class Checker(AnswerChecker):
     def offer(self, client, points, **options):
         self._sent.update(points)
         began, known = scheduler.now, client.node.is_ready and client.node.snapshot
-        answer = client.write("\n".join(points), **options)
+        min_copies = options.pop("min_copies", self.min_copies)
+        # Leaving the argument out tests its default, too.
+        answer = client.write("\n".join(points), **options, **({"min_copies": min_copies} if min_copies else {}))
         self.figures["writes" if answer.outcome is Outcome.OK else "failed writes"] += 1
         values = " ".join(f"n={parse_point(point).number}i" for point in points)
-        min_copies = options.get("min_copies", 1)
         name = f"write through {client.name} with min_copies={min_copies}"
         self.note(f"{name} since {began:.3f}: {answer.text or answer.outcome}; {values}")
         if answer.outcome is Outcome.OK:

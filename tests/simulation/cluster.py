@@ -3,6 +3,7 @@
 from bisect import bisect_right
 from operator import attrgetter
 
+from tests.points_campaign.clients import DATABASE
 from tests.simulation.trace import find_changed_shards
 
 
@@ -13,7 +14,9 @@ class Cluster:
         self.etcd = etcd
         self.nodes = {node.id: node for node in nodes}
         self._history = [etcd.snapshot]
-        self.shard_observers = []
+        self._have_served = {}
+        """For each state of a shard: the nodes that have served it since they last became its owners."""
+        self.shard_observers = [self._note_who_has_served]
         etcd.observers.append(self._note_changes)
 
     def _note_changes(self, changes):
@@ -23,6 +26,21 @@ class Cluster:
             for shard in find_changed_shards(change):
                 for observe in self.shard_observers:
                     observe(previous.find_shard(shard.id) or shard, shard)
+
+    def _note_who_has_served(self, before, after):
+        earlier = self._have_served.get(before, ())
+        self._have_served[after] = {each.node_id for each in after.owners if each.serves or each.node_id in earlier}
+
+    def count_complete(self, shard):
+        """Counts the owners that are past their first copy."""
+        return len(self._have_served[shard])
+
+    def count_needed(self, snapshot, shard_id, min_copies):
+        """For None, it takes the majority from etcd's history, and uses neither the nodes' code nor their flags."""
+        if min_copies is not None:
+            return min_copies
+        owners = min(self.count_complete(snapshot.shard(shard_id)), snapshot.policy(DATABASE).replicas)
+        return {1: 1, 2: 1, 3: 2}[owners]
 
     @property
     def snapshot(self):
@@ -73,9 +91,10 @@ class Cluster:
     def has_full_round(self, shard_id, since, min_copies, has_stored):
         """Whether rule 1 of live writes holds for any state of the shard from the snapshot ``since`` on."""
         return any(
-            len(shard.serving_owners()) >= min_copies
+            len(shard.serving_owners()) >= self.count_needed(snapshot, shard_id, min_copies)
             and all(map(has_stored, self.list_copies(shard_id, list_write_set(shard))))
-            for shard in self.list_versions(shard_id, since)
+            for snapshot in self.list_snapshots(since)
+            if (shard := snapshot.find_shard(shard_id))
         )
 
 

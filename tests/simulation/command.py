@@ -12,6 +12,7 @@ import textwrap
 from collections import Counter
 from pathlib import Path
 
+from tests.simulation.campaign import DEFAULTS
 from tests.simulation.planting import RULES, compile_edits, plant
 from tests.simulation.seeds import run_seed
 from tests.simulation.themes import LANES
@@ -64,6 +65,7 @@ def _parse_options():
         help="simulated time with faults, for each seed (default: %(default)s)",
     )
     add("--nodes", type=_at_least(3), help="how many nodes run (default: 3 to 7, by the seed)")
+    add("--replicas", choices=("2", "3", *DEFAULTS), help="late: the default, in a database from before most nodes")
     add("--size", type=_at_least(3), help="apply the rules for so many nodes; above 20, a cluster is large")
     add("--only", nargs="*", choices=LANES, metavar="EVENT", help="only these beside the writes, or none: %(choices)s")
     add("--plant", type=_mistake, metavar="MISTAKE", help=f"break a rule on purpose; {_RULES_FOLDER} has the names")
@@ -127,6 +129,8 @@ def _format_command(seed, options):
         words += ["--seconds", options.seconds]
     if options.nodes:
         words += ["--nodes", options.nodes]
+    if options.replicas:
+        words += ["--replicas", options.replicas]
     if options.size:
         words += ["--size", options.size]
     if options.plant:
@@ -141,6 +145,7 @@ def _print_totals(totals):
     rows = {
         "seeds": totals["seeds"],
         "those as a large cluster": totals["large clusters"],
+        "those with the defaults": totals["defaults"],
         "simulated seconds": totals["simulated"],
         "faults and other events": totals["events"],
         "writes acknowledged": totals["writes"],

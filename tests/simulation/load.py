@@ -61,6 +61,13 @@ class Load:
         yield
         self._clients, self._most_copies = clients, most_copies
 
+    def find_failed_requests(self, copy, client, dice):
+        """Writes to that shard with the default ``min_copies``, reads it, and yields a text for each failure."""
+        if not self.write_beside(copy, dice, client, min_copies=None):
+            yield f"a write to shard {copy.shard_id} through {client.name} fails"
+        if not self.read_from(copy, dice, client):
+            yield f"a read of shard {copy.shard_id} through {client.name} fails"
+
     def write_through(self, client, dice, **options):
         """Returns whether the write was acknowledged."""
         ages = dice.choices(_AGES, k=dice.randint(1, 2))
@@ -68,7 +75,10 @@ class Load:
         return self._write(client, points, min_copies=self._choose_min_copies(dice), **options)
 
     def _choose_min_copies(self, dice):
-        return min(dice.choice((1, 1, 1, 1, 2, self._replicas)), self._most_copies)
+        if self._checker.min_copies is None:
+            return None
+        named = dice.choice((1, 1, 1, None, 2, self._replicas))
+        return named and min(named, self._most_copies)
 
     def write_in_crowd(self, _copy, dice):
         """Many small writes reach one or two nodes together, so that coordinators and owners batch them."""

@@ -46,7 +46,7 @@ class Node(Machine):
         self._storage_class, self._options = storage_class, options
         self._invariants = Invariants(self)
         self._waiters = Waiters()
-        self.is_stopping = False
+        self.is_stopping = self.is_gone = False
 
     @property
     def is_ready(self):

@@ -35,6 +35,7 @@ RACES = {
         Race("fail_write", "finish copy", "hold_catch_ups fail_write"),
         Race("fail_write", "finish copy", "hold_other_merges begin_write"),
         Race("fail_write await_return fail_write"),
+        Race("hold_catch_ups fail_write fail_other"),
         Race("write", "merge", "hang_up begin_write write_hastily"),
         Race("write", "merge", "move pause"),
         Race("hold_other_reads read", "gate", "hold_catch_ups fail_write"),

@@ -130,7 +130,7 @@ class Scene:
     def write_together(self):
         """The first write keeps the others waiting, so they are batched as far as their options allow."""
         client, owners = Client(self._dice.choice(self._all).node), len(self._shard.owners)
-        for min_copies in (1, 1, owners, 1, owners, owners):
+        for min_copies in (1, 1, owners, None, 1, owners, owners):
             write = partial(self._write, client=client, min_copies=min_copies, timeout=0.5)
             spawn("writer", write).join(_TOGETHER_SECONDS)
 

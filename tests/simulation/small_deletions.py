@@ -27,7 +27,7 @@ class SmallDeletions:
 
     def delete(self, copy, dice):
         selection = self._find_shared_selection(copy)._replace(hosts=(f"s{dice.randrange(2)}",))
-        options = {"timeout": dice.choice((0.5, 2)), "min_copies": dice.choice((1, 1, 2))}
+        options = {"timeout": dice.choice((0.5, 2)), "min_copies": dice.choice((self._checker.min_copies, None, 2))}
         self.delete_selected(selection, dice, dry_run=dice.random() < 0.2, **options)
 
     def write_into(self, selection, dice, clock_error=0, client=None):
@@ -40,6 +40,7 @@ class SmallDeletions:
     def delete_selected(self, selection, dice, dry_run=False, **options):
         checker, client = self._checker, dice.choice(self._clients)
         began, points = time.monotonic(), set() if dry_run else selection.filter(self._acknowledged)
+        options.setdefault("min_copies", checker.min_copies)
         answer = client.delete(Deletion("", selection), dry_run=dry_run, **options)
         name = f"a {'dry run' if dry_run else 'deletion'} of {selection.parameters} through {client.name}"
         checker.record_answer("deletions", name, answer)

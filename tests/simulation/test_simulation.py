@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.simulation.planting import RULES
-from tests.simulation.themes import LANES, PLAYED_ONCE
+from tests.simulation.themes import LANES, MIXABLE
 
 pytestmark = pytest.mark.long
 
@@ -24,12 +24,20 @@ PLANTED = [
     ("unchecked-bytes", "file-races", "pass although"),
     ("unreported-failures", "lasting", "health has said OK"),
     ("catch-up-while-unreachable", "half-working", "do not come to rest"),
+    ("mark-for-cut-off", "half-working", "the faulty node takes"),
+    ("default-one-copy", "gate-races", "min_copies"),
+    ("majority-without-marked", "gate-races", "min_copies"),
+    ("majority-with-first-copy", "errors", "a router refuses"),
 ]
+REPLICAS = {"default-one-copy": "default", "majority-without-marked": "default", "majority-with-first-copy": "late"}
+"""The other mistakes get two, which is cheapest, and leaves a node for moves."""
 FIRST_SEEDS = {
     # In an earlier seed, another check finds this mistake first: its repeated marks make a write fail.
     "catch-up-while-unreachable": 7,
     # The first six seeds pass with this mistake, and would only cost time.
     "unreported-failures": 12,
+    # Only a node that is cut off shows this one.
+    "mark-for-cut-off": 20,
 }
 
 
@@ -57,9 +65,8 @@ def read_finding(result):
 def test_the_same_seed_gives_the_same_run_event_for_event(run, seed, tmp_path):
     """In CI, the next test compares the fingerprints of two runs."""
     seconds = LANES["crash"] + 5  # It outlasts the longest wait for a crash.
-    events = [name for name in LANES if name not in PLAYED_ONCE]
     traces = tmp_path / "first", tmp_path / "the second"
-    command = f"scripts/simulate --seed {seed} --nodes 3 --seconds {seconds} --only {' '.join(events)}"
+    command = f"scripts/simulate --seed {seed} --nodes 3 --seconds {seconds} --only {' '.join(MIXABLE)}"
     first, second = (run(f"{command} --trace '{trace}'") for trace in traces)
     assert first.returncode == 0, first.stdout + first.stderr
     first_lines, second_lines = (trace.read_text().splitlines() for trace in traces)
@@ -70,8 +77,9 @@ def test_the_same_seed_gives_the_same_run_event_for_event(run, seed, tmp_path):
 
 def test_a_failure_prints_its_story_and_the_command_that_repeats_it(run):
     # Only some seeds change a value within so short a time, so the command must name a later one than the first.
-    failed = run("scripts/simulate --seed 6 --minutes 3 --seconds 2 --nodes 3 --plant no-checksums --only damage")
-    assert "seed 6: ok" in failed.stdout
+    options = "--seconds 2 --nodes 3 --replicas 2 --plant no-checksums --only damage"
+    failed = run(f"scripts/simulate --seed 8 --minutes 3 {options}")
+    assert "seed 8: ok" in failed.stdout
     (value,) = re.findall(r"n=\d+i", read_finding(failed))
     assert "has a changed value" in failed.stderr
     (trace,) = re.findall("The whole trace: (.*)", failed.stdout)
@@ -87,8 +95,8 @@ def test_a_failure_prints_its_story_and_the_command_that_repeats_it(run):
 @pytest.mark.parametrize(("mistake", "events", "finding"), PLANTED)
 def test_a_planted_mistake_is_found(run, mistake, events, finding):
     """It has only the events that matter, to save time."""
-    first_seed = FIRST_SEEDS.get(mistake, 1)
-    result = run(f"scripts/simulate --seed {first_seed} --minutes 3 --nodes 3 --plant {mistake} --only {events}")
+    options = f"--seed {FIRST_SEEDS.get(mistake, 1)} --replicas {REPLICAS.get(mistake, 2)}"
+    result = run(f"scripts/simulate {options} --minutes 3 --nodes 3 --plant {mistake} --only {events}")
     assert re.search(finding, read_finding(result))
 
 

@@ -6,6 +6,7 @@ from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
 from tests.simulation.races import RACES
 
 HALF_WORKING = "half-working"
+LOST_MACHINE = "lost-machine"
 PLAYED_ONCE = (*RACES, HALF_WORKING)
 """The run lasts until these lanes have ended."""
 LANES = {
@@ -34,9 +35,12 @@ LANES = {
     "late-writes": 2,
     "read": 3,
     "lasting": 1,
+    LOST_MACHINE: 10,
     **dict.fromkeys(PLAYED_ONCE, 0),
 }
 """The longest rest between two events, in seconds."""
+MIXABLE = [name for name in LANES if name not in (*PLAYED_ONCE, LOST_MACHINE)]
+"""Any of these may overlap."""
 
 
 class Theme(NamedTuple):
@@ -66,7 +70,10 @@ THEMES = {
     "verdicts": Theme("lasting"),
     "file-races": Theme("file-races", grace=1),
     HALF_WORKING: Theme(HALF_WORKING),
+    LOST_MACHINE: Theme(f"{LOST_MACHINE} errors small-deletions"),
 }
+BESIDE_LOST_MACHINE = ("delay", "loss", "cut", "lag", "etcd", "slow-disk", "full-disk", "move", "small-writers", "read")
+"""These lanes neither start a node nor damage a second copy."""
 
 
 def choose_theme(seed):
@@ -80,9 +87,15 @@ def is_turn_of_large_cluster(seed):
     return (rounds + place) % 2 == 1
 
 
+def is_turn_of_defaults(seed):
+    """Each theme gets both kinds of turn with both sizes. The first seeds, which CI runs, have the defaults."""
+    return seed % 7 in range(1, 5)
+
+
 def choose_lanes(theme, dice):
     """The further lanes let any two meet sooner or later."""
     if theme == HALF_WORKING:
         return {theme}
     count = dice.choice((0, 0, 0, 1) if theme in RACES else (0, 1, 1, 2))
-    return {*THEMES[theme].lanes.split(), *dice.sample([name for name in LANES if name not in PLAYED_ONCE], count)}
+    further = BESIDE_LOST_MACHINE if theme == LOST_MACHINE else MIXABLE
+    return {*THEMES[theme].lanes.split(), *dice.sample(further, count)}

@@ -41,7 +41,9 @@ class DeletionChecks:
         remaining = {cluster.nodes[each.node_id].copy(i) for each in result.remaining for i in each.shard_ids}
         for shard_id in shard_ids:
             copies = [copy for copy in counted if copy.shard_id == shard_id]
-            require(len(copies) >= request.min_copies, f"{name} counts on fewer than min_copies of shard {shard_id}")
+            states = [each for each in cluster.list_snapshots(snapshot) if each.find_shard(shard_id)]
+            needed = min(cluster.count_needed(each, shard_id, request.min_copies) for each in states)
+            require(len(copies) >= needed, f"{name} counts on fewer than min_copies of shard {shard_id}")
             require(shard_id in written, f"{name} has no tombstone for shard {shard_id}")
             own = set() if request.dry_run else written.get(shard_id, set())
             sound = [copy for copy in copies if shard_id not in copy.node.injured_shards]

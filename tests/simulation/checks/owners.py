@@ -5,6 +5,7 @@ from collections import defaultdict
 
 from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.errors import PointsRefused
+from etcdmeta.model.routing import Route
 from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.replication.write import Write
 from tests.simulation.clients import describe_rows
@@ -61,9 +62,17 @@ class OwnerChecks:
 
     # --- What the nodes do
 
+    def _count_needed(self, write, shard_id):
+        snapshot = self._cluster.find_snapshot(write._snapshot.revision)
+        return self._cluster.count_needed(snapshot, shard_id, write._min_copies)
+
     def _check_round(self, _node, write):
         yield
         for part in write._open_parts():
+            if isinstance(part.route, Route) and not part.sends:
+                shard = part.route.shard
+                serving, needed = len(shard.serving_owners()), self._count_needed(write, shard.id)
+                require(serving < needed, f"a router refuses shard {shard.id}, although {needed} of its owners suffice")
             for node_id, send in part.sends.items():
                 shard, ticket = part.route.shard, send.to.ticket
                 counts = f"a router counts a send to {self._cluster.nodes[node_id].copy(shard.id)}"
@@ -78,8 +87,9 @@ class OwnerChecks:
                 copy, send = self._cluster.nodes[node_id].copy(mark.shard_id), part.sends.get(node_id)
                 self._stored_on[copy, mark.attempt].add(mark.stored_on)
                 stored = sum(map(part.is_stored_on, part.route.shard.serving_owners()))
-                copies = f"min_copies={write._min_copies}, but only {stored} of the serving owners have it"
-                require(stored >= write._min_copies, f"a router is about to mark {copy} for a write with {copies}")
+                needed = self._count_needed(write, mark.shard_id)
+                copies = f"min_copies={needed}, but only {stored} of the serving owners have it"
+                require(stored >= needed, f"a router is about to mark {copy} for a write with {copies}")
                 require(not (send and isinstance(send.error, PointsRefused)), f"{copy} is marked for refusing a write")
 
     def _check_catch_up(self, node, job):

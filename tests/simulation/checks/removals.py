@@ -23,6 +23,7 @@ class RemovalChecks:
         return [
             f"etcd does not list the leftover files of {node.copy(shard_id)}"
             for node in self._cluster.nodes.values()
+            if not node.is_gone
             for shard_id in node.stored.rows
             if not snapshot.shard(shard_id).owner(node.id) and not _is_listed(snapshot.leftovers(node.id), shard_id)
         ]
