@@ -24,11 +24,11 @@ def find_report(reporter: Liveness) -> NodeProblem | None:
 
 
 def reaches(reporter: Liveness, node_id: int) -> bool:
-    """Whether a node that reports others is known to reach this other one. A full report may omit nodes."""
-    report = find_report(reporter)
-    if report is None or node_id == reporter.node_id or node_id in report.node_ids:
+    """Whether a node reaches this other one, as far as its record says. A full report may omit nodes."""
+    missed = report.node_ids if (report := find_report(reporter)) else ()
+    if node_id == reporter.node_id or node_id in missed:
         return False
-    return len(report.node_ids) < MAX_NAMED_IDS or bool(reporter.probes and node_id in reporter.probes.reached_node_ids)
+    return len(missed) < MAX_NAMED_IDS or bool(reporter.probes and node_id in reporter.probes.reached_node_ids)
 
 
 def is_unreachable(reporters: Sequence[Liveness], live_nodes: int) -> bool:

@@ -12,6 +12,7 @@ from etcdmeta.model.catch_up import NO_ANSWER
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.outages import silence_of
+from etcdmeta.model.probes import awaits_peer, find_probers
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.unreachable import reaches
 from etcdmeta.quoting import fit_text
@@ -60,7 +61,10 @@ def find_objector(snapshot: Snapshot, owner: ShardOwner, stored_on: int) -> int 
     """
     if not owner.serves or not snapshot.is_live(owner.node_id):
         return None
-    thirds = filter(None, map(snapshot.liveness, snapshot.unreached_by(stored_on)))
+    third_ids = [*snapshot.unreached_by(stored_on)]
+    if awaits_peer(snapshot, stored_on) and not awaits_peer(snapshot, owner.node_id):
+        third_ids += sorted(find_probers(snapshot, stored_on))  # They try at once, and report only after 20 s.
+    thirds = filter(None, map(snapshot.liveness, third_ids))
     return next((third.node_id for third in thirds if reaches(third, owner.node_id)), None)
 
 

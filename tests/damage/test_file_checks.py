@@ -103,7 +103,7 @@ def test_a_yes_through_an_agent_follows_a_new_check_each_time(site):
         serve_agent(site.store) as agent,
         MetaStore.open(f"agent://{agent.address}", cluster=site.store.cluster_name, timeout=TIMEOUT) as client,
     ):
-        answers = [admin.ok_to_stop(client, 1, 2, wait=wait) for wait in (False, True)]
+        answers = [admin.ok_to_stop(client, 1, 2, min_copies=1, wait=wait) for wait in (False, True)]
     assert [(answer.ok, answer.unchecked_nodes) for answer in answers] == [(True, ())] * 2
     assert checked == [[1], [1]]
 
@@ -116,13 +116,13 @@ def test_the_answer_comes_after_the_report_of_the_damage(site, monkeypatch):
     # Otherwise the copy could heal before the caller looks, and a yes would be right.
     monkeypatch.setattr("etcdmeta.copies.healing.may_salvage", lambda *_: False)
     start(site, 3, check)
-    assert "n3 is damaged" in str(admin.ok_to_stop(site.store, 1, 2))
+    assert "n3 is damaged" in str(admin.ok_to_stop(site.store, 1, 2, min_copies=1))
 
 
 @pytest.mark.long
 def test_a_node_that_cannot_look_does_not_count(site):
     start(site, 3, fail)
-    answer = admin.ok_to_stop(site.store, 1, 2)
+    answer = admin.ok_to_stop(site.store, 1, 2, min_copies=1)
     assert (answer.ok, answer.examples) == (False, [1])
     assert "n3 cannot check its files: OSError: the disk is not mounted" in str(answer)
 
@@ -134,7 +134,7 @@ def test_a_silent_node_does_not_count_and_delays_no_yes_that_can_do_without_it(s
     assert admin.ok_to_stop(site.store, 1)
     assert "no answer from n3" in str(admin.ok_to_stop(site.store, 1, min_copies=2, timeout=1))
     with pytest.raises(WaitTimedOut, match="n3 has not answered yet"):
-        admin.ok_to_stop(site.store, 1, 2, wait=True, timeout=1)
+        admin.ok_to_stop(site.store, 1, 2, min_copies=1, wait=True, timeout=1)
 
 
 @pytest.mark.long
@@ -144,7 +144,7 @@ def test_a_wait_asks_again_after_a_failed_check(site):
         await fail(shard_ids)
 
     start(site, 3, fail_once)
-    assert admin.ok_to_stop(site.store, 1, 2, wait=True, timeout=TIMEOUT)
+    assert admin.ok_to_stop(site.store, 1, 2, min_copies=1, wait=True, timeout=TIMEOUT)
 
 
 # --- Nodes that cannot be asked
@@ -161,21 +161,21 @@ def test_a_node_whose_last_start_has_not_offered_checks_is_not_awaited(site):
     start(site, 3)
     site.nodes[3].stop()
     site.store.execute(CountStart(node_id=3, starts=2))
-    assert_unchecked(admin.ok_to_stop(site.store, 1, 2), "has not opted in")
+    assert_unchecked(admin.ok_to_stop(site.store, 1, 2, min_copies=1), "has not opted in")
 
 
 @pytest.mark.long
 def test_an_unchecked_node_is_named_only_if_the_yes_relies_on_it(site):
     start(site, 2)
     assert admin.ok_to_stop(site.store, 1).unchecked_nodes == ()
-    assert_unchecked(admin.ok_to_stop(site.store, 1, 2), "cannot push its rows")
+    assert_unchecked(admin.ok_to_stop(site.store, 1, 2, min_copies=1), "cannot push its rows")
 
 
 @pytest.mark.long
 def test_a_read_only_cluster_cannot_be_asked(site):
     start(site, 3)
     site.store.set_read_only(True)
-    assert_unchecked(admin.ok_to_stop(site.store, 1, 2), "may be lost: the cluster is read-only")
+    assert_unchecked(admin.ok_to_stop(site.store, 1, 2, min_copies=1), "may be lost: the cluster is read-only")
 
 
 @pytest.mark.long
@@ -197,5 +197,5 @@ def test_a_writer_of_etcd_asks_and_a_reader_is_told_that_it_cannot(etcd_cluster_
         with sharing_rig(world, tmp_path, nodes=3) as site:
             site.create_shard()
             start(site, 3)
-            assert "will keep a complete serving copy" in admin.ok_to_stop(writer, 1, 2).headline
-            assert_unchecked(admin.ok_to_stop(reader, 1, 2), "the permission to write")
+            assert "will keep a complete serving copy" in admin.ok_to_stop(writer, 1, 2, min_copies=1).headline
+            assert_unchecked(admin.ok_to_stop(reader, 1, 2, min_copies=1), "the permission to write")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from etcdmeta.model.entities import Shard
+from etcdmeta.model.entities import ProbeReport, Shard
 from etcdmeta.model.moves import assess_move
 from etcdmeta.model.plans import Move, PlanState
 from etcdmeta.records import keys
@@ -14,7 +14,7 @@ from tests.report.snapshots import NOW, owner
 from tests.report.test_damage import explain, gated, view_of
 from tests.report.test_shard_advice import behind, plan
 from tests.report.test_storage_problems import report as report_storage
-from tests.report.test_unreachable_nodes import make_cluster, report
+from tests.report.test_unreachable_nodes import make_cluster, make_record, report
 
 OWNERS = {
     "a": owner,
@@ -120,3 +120,12 @@ def test_a_move_keeps_an_owner_that_the_writes_need(move, full, waits):
 def test_who_objects_to_a_mark_in_favour_of_node_2(marked, reporter, missed, reached, objects):
     snapshot = report(make_cluster(7), reporter, *missed, reached=reached).snapshot()
     assert find_objector(snapshot, marked, 2) == (reporter if objects else None)
+
+
+@pytest.mark.parametrize(("nodes", "new_ids", "objector"), [(3, [2], 3), (3, [1, 2], None), (2, [2], None)])
+def test_a_node_that_no_peer_has_reached_gets_no_shard_by_a_mark(nodes, new_ids, objector):
+    cluster = make_cluster(nodes)
+    for node_id in new_ids:
+        record = make_record(node_id).model_copy(update={"probes": ProbeReport(awaits_peer=True)})
+        cluster.put(keys.liveness(node_id), record)
+    assert find_objector(cluster.snapshot(), owner(1), 2) == objector
