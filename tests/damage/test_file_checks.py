@@ -131,7 +131,7 @@ def test_a_node_that_cannot_look_does_not_count(site):
 def test_a_silent_node_does_not_count_and_delays_no_yes_that_can_do_without_it(site):
     start(site, 2)
     start(site, 3, hang)
-    assert admin.ok_to_stop(site.store, 1)
+    assert admin.ok_to_stop(site.store, 1, min_copies=1)
     assert "no answer from n3" in str(admin.ok_to_stop(site.store, 1, min_copies=2, timeout=1))
     with pytest.raises(WaitTimedOut, match="n3 has not answered yet"):
         admin.ok_to_stop(site.store, 1, 2, min_copies=1, wait=True, timeout=1)
@@ -167,7 +167,7 @@ def test_a_node_whose_last_start_has_not_offered_checks_is_not_awaited(site):
 @pytest.mark.long
 def test_an_unchecked_node_is_named_only_if_the_yes_relies_on_it(site):
     start(site, 2)
-    assert admin.ok_to_stop(site.store, 1).unchecked_nodes == ()
+    assert admin.ok_to_stop(site.store, 1, min_copies=1).unchecked_nodes == ()
     assert_unchecked(admin.ok_to_stop(site.store, 1, 2, min_copies=1), "cannot push its rows")
 
 
