@@ -32,6 +32,7 @@ from etcdmeta.services.automatic_plans import start_plan
 from etcdmeta.services.base import ClusterService, PassContext
 from etcdmeta.services.follow_up import COULD_NOT_START
 from etcdmeta.store import Fence, MetaStore
+from etcdmeta.throttle import Throttle
 
 PAUSE_AFTER_ABORT = 15 * MINUTE
 _LONGEST_PAUSE_SECONDS = 60.0
@@ -48,8 +49,11 @@ class ReplicasService(ClusterService):
         self._max_shards = max_shards
         self._seen: Hashable = None
         self._next_pass = 0.0
+        self._throttle = Throttle()
 
     def find_wait(self, context: PassContext) -> float:
+        if self._throttle.is_resting and self._throttle.rest_seconds > self.interval:
+            return self.interval  # Planning reads all shards, and in a large cluster some node changes all the time.
         is_due = time.monotonic() >= self._next_pass or _summarise(context.store.latest()) != self._seen
         return 0.0 if is_due else self.interval
 
@@ -65,7 +69,9 @@ class ReplicasService(ClusterService):
         snapshot, now = context.store.latest(), context.clock.now()
         if not _may_add_copies(snapshot, now):
             return []
+        began = time.thread_time()
         draft = plan_further_copies(snapshot, now, self._max_shards)
+        self._throttle.rest_after(time.thread_time() - began)
         if draft is None or not draft.moves:
             return []
         plan_id = start_plan(context, draft, FURTHER_COPIES_REASON)
