@@ -169,7 +169,7 @@ def check_output(run: Demo) -> None:
     counts = re.findall(r"^\[writer\] ([\d,]+) points", run.text, re.MULTILINE)
     assert len(set(counts)) >= 5, "points are written during each step"
     assert f"\n{counts[-1]} points acknowledged, 0 missing on any serving owner\n" in run.text
-    assert re.search("with the 1[24] copies", run.text), "two for each shard; midnight adds a shard"
+    assert re.search("with the (18|21) copies", run.text), "three for each shard; midnight adds a shard"
 
 
 def check_healing(text: str) -> None:

@@ -29,7 +29,7 @@ def store(etcd_cli, etcd_cluster, etcd_prefix):
     """Only node 1 has an SSD. It owns the only shard of ``d``, which has ended 29 to 30 days ago. There is no rule."""
     with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix) as store:
         store.add_node("a:8088", SSD)
-        store.create_database("d", group_duration="1d")
+        store.create_database("d", replicas=1, group_duration="1d")
         store.create_shard_group("d", "autogen", time.time_ns() - 30 * DAY)
         store.add_node("b:8088", HDD)
         yield store
