@@ -55,6 +55,7 @@ CAUSES = {
     "A node's disk refuses writes": "disk unwritable: n2",
     "A node's disk is full": "disk full: n2",
     "Clients' writes or reads keep failing": "writes keep failing on n1",
+    "A shard can be read but not written": "1 shard can be read but not written",
     "A copy is damaged": "1 shard with a damaged copy",
     "The last serving copy is damaged": "1 shard unavailable",
     "A node is gone for good": "node down: n",
@@ -142,6 +143,12 @@ QUOTES = {
         health=["UNAVAILABLE", "n1 cannot reach n2 at db-2:8088", "either end may be at fault"],
         shard_explain=["n1 cannot reach n2", "writes keep failing on n1", "restart its node with a --host"],
         node_show=["n1 cannot reach n2", "restart its node with a --host"],
+    ),
+    "A shard can be read but not written": Quotes(
+        shard_status=["UNAVAILABLE", "can be read but not written", "start its agent there"],
+        health=["UNAVAILABLE", "start its agent there"],
+        shard_explain=["a write needs 2 serving owners", "start its agent there"],
+        node_show=["start its agent there"],
     ),
     "A copy is damaged": Quotes(
         shard_status=["damaged", "heals by itself"],

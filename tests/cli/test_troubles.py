@@ -91,6 +91,16 @@ def test_node_gone_for_good(any_site: OperatedSite, way_out: str) -> None:
     any_site.check_healthy()
 
 
+@pytest.mark.long
+def test_two_of_three_owners_gone(any_site: OperatedSite) -> None:
+    _, node, other = any_site.create(nodes=3, replicas=3)
+    any_site.stop(node)
+    any_site.stop(other)
+    any_site.check_row("A shard can be read but not written", node=node)
+    any_site.follow(any_site.screens[f"node show {node}"], "--force")
+    assert any_site.run("etcdmeta health").code == 10
+
+
 def reporting(problems):
     """A class of agents that report whatever is in this list."""
 
