@@ -6,7 +6,10 @@ import time
 from etcdmeta.admin import ok_to_stop, verify_shards
 from etcdmeta.commands.damage import AcceptDamage
 from etcdmeta.model.plans import Move, PlanKind, PlanState
+from etcdmeta.model.states import NodeState
 from etcdmeta.placement.layout import PlanDraft
+from etcdmeta.placement.planners import plan_decommission
+from tests.points_campaign.clients import DATABASE
 from tests.points_campaign.moves import as_operator
 from tests.simulation.clients import to_line
 from tests.simulation.copies import find_covered
@@ -51,6 +54,17 @@ class Operator:
                 if not all(node.takes_shards for node in targets):
                     self._stage.store.abort_plan(plan.id)
 
+    def _repeat_incomplete_drain(self):
+        """A drain leaves out the shards that still need its node. If it has lowered the replicas, they are surplus."""
+        snapshot, store = self._cluster.snapshot, self._stage.store
+        draining = [node.id for node in snapshot.nodes() if node.state == NodeState.DRAINING]
+        has_surplus = any(len(each.owners) > snapshot.policy(DATABASE).replicas for each in self._cluster.list_shards())
+        if draining and has_surplus and not any(plan.is_active for plan in snapshot.plans()):
+            draft = plan_decommission(snapshot, draining)
+            if draft.moves:
+                self._stage.note("the operator repeats the drain")
+                store.start_plan(store.propose(draft).id)
+
     def verify(self, shard_ids):
         with self._verifying, as_operator(self._stage):
             began, snapshot = scheduler.now, self._cluster.snapshot
@@ -85,6 +99,7 @@ class Operator:
             time.sleep(dice.uniform(0.5, 2))
             with as_operator(self._stage):
                 self._abort_blocked_moves()
+                self._repeat_incomplete_drain()
                 if not all(shard.intact_owners() for shard in self._cluster.list_shards()):
                     self._stage.accept_damage_of_last_copies()
                 self._remove_abandoned_copies()
