@@ -39,7 +39,7 @@ FIRST_SEEDS = {
     # The first six seeds pass with this mistake, and would only cost time.
     "unreported-failures": 12,
     # Only a node that is cut off shows this one.
-    "mark-for-cut-off": 20,
+    "mark-for-cut-off": 22,
 }
 
 
