@@ -16,7 +16,7 @@ from etcdmeta.commands.hold import require_not_held
 from etcdmeta.commands.node import DrainNode, UndrainNode
 from etcdmeta.commands.plan import AbortPlan
 from etcdmeta.errors import InvalidInput, NodeOwnsShards, NodeUnavailable
-from etcdmeta.model.auto_replicas import warn_of_fewer_replicas
+from etcdmeta.model.auto_replicas import require_reviewed_replicas, warn_of_fewer_replicas
 from etcdmeta.model.entities import ZONE_LABEL, Node
 from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import pluralize
@@ -24,6 +24,7 @@ from etcdmeta.model.plans import MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission, plan_replacement
+from etcdmeta.placement.automatic_plans import find_automatic_moves
 from etcdmeta.placement.layout import NO_TARGET, PlanDraft
 from etcdmeta.placement.plan_space import require_space
 from etcdmeta.report.advice import MAKE_ROOM
@@ -74,7 +75,8 @@ class NodeChange:
     def needs_new_plan(self) -> bool:
         # A plan drains all nodes in one transaction. One after the other, the first ones would lower the replicas.
         is_atomic = bool(warn_of_fewer_replicas(self.snapshot, self.node_ids[:-1]))
-        return self.draft is not None and (self.removes or bool(self.draft.moves) or is_atomic)
+        must_wait = bool(find_automatic_moves(self.snapshot, self.node_ids))  # Its follow-up moves those shards.
+        return self.draft is not None and (self.removes or bool(self.draft.moves) or is_atomic or must_wait)
 
     def review(self) -> tuple[str, list[str]]:
         """Return a sentence about what will happen, and warnings, such as which data is lost."""
@@ -108,6 +110,7 @@ class NodeChange:
             return []
         for warning in self.review()[1]:
             operator.warn(warning)
+        require_reviewed_replicas(self.snapshot, store.latest(), self.node_ids)
         if self.draft is not None and self.needs_new_plan:
             require_not_held(store.latest(), "run a plan")
             if not wait_for_space:
@@ -298,7 +301,7 @@ def prepare_remove(
         question = f"this removes node {record.id} ({record.host}){owner_of}"
         return change(question=question, force=force, allow_last=allow_last)
     draft = plan_decommission(snapshot, (record.id,), remove=True, zone_label=zone_label, now=time.time_ns())
-    if draft.left_out:
+    if {shard_id for shard_id, _ in draft.left_out} - find_automatic_moves(snapshot, [record.id]).keys():
         steps = [MAKE_ROOM] if any(why.startswith(NO_TARGET) for _, why in draft.left_out) else []
         if draft.moves:
             steps.append(f"`etcdmeta node drain {record.id}` moves the other shards")

@@ -14,6 +14,7 @@ from etcdmeta.model.auto_replicas import (
     DEFAULT_REPLICAS,
     count_auto_replicas,
     find_outdated_policies,
+    list_auto_policies,
     warn_of_fewer_replicas,
 )
 from etcdmeta.model.entities import RetentionPolicy
@@ -39,7 +40,7 @@ class AdjustReplicas(Command):
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot, builder = context.snapshot, TransactionBuilder()
         replicas = count_auto_replicas(snapshot)
-        outdated = find_outdated_policies(snapshot, replicas)
+        outdated = find_outdated_policies(snapshot)
         step = outdated[:MAX_ADJUSTED_PER_STEP]
         result = {"policy_ids": [policy.id for policy in step]}
         if not step:
@@ -51,14 +52,21 @@ class AdjustReplicas(Command):
 
 
 def follow_node_states(builder: TransactionBuilder, snapshot: Snapshot, states: Mapping[int, str]) -> list[str]:
-    """Adjusts policies in a transaction that gives nodes these states, by id. Returns a notice if it lowers any."""
+    """Adjusts policies in a transaction that gives nodes these states, by id. Returns a notice if it lowers any.
+
+    Only a node that begins to take shards raises the number, and only one that stops lowers it.
+    """
     added = {node_id for node_id, state in states.items() if state == NodeState.JOINED}
     without = states.keys() - added
-    replicas = count_auto_replicas(snapshot, without, added)
-    if replicas == count_auto_replicas(snapshot):
+    if not states or (added and count_auto_replicas(snapshot) == DEFAULT_REPLICAS):
         return []
-    room = max(0, MAX_ADJUSTED_PER_STEP + 1 - len(states))
-    for policy in find_outdated_policies(snapshot, replicas)[:room]:
+    replicas, policies = count_auto_replicas(snapshot, without, added), list_auto_policies(snapshot)
+    if policies and not added:  # Two drains at once could lower the number, and neither would say so.
+        builder.require_unchanged_range(*keys.NODES_RANGE, snapshot.revision)
+    changed = [
+        policy for policy in policies if (policy.replicas < replicas if added else policy.replicas > replicas > 0)
+    ]
+    for policy in changed[: max(0, MAX_ADJUSTED_PER_STEP + 1 - len(states))]:
         _set_replicas(builder, snapshot, policy.record, replicas)
     return [] if added else warn_of_fewer_replicas(snapshot, without)
 
@@ -70,7 +78,7 @@ def adjust_for_new_group(builder: TransactionBuilder, snapshot: Snapshot, policy
     replicas = count_auto_replicas(snapshot)
     if replicas < DEFAULT_REPLICAS:  # A node may have joined since the snapshot.
         builder.require_unchanged_range(*keys.NODES_RANGE, snapshot.revision)
-    return policy if policy.replicas == replicas else _set_replicas(builder, snapshot, policy, replicas)
+    return policy if policy.replicas >= replicas else _set_replicas(builder, snapshot, policy, replicas)
 
 
 def _set_replicas(

@@ -7,7 +7,14 @@ from typing import ClassVar, Final
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.commands.drops import claim_database_name, record_drop
-from etcdmeta.commands.policy import DurationSetting, SizeSetting, describe_new_policy, describe_policy, new_policy
+from etcdmeta.commands.policy import (
+    DurationSetting,
+    SizeSetting,
+    describe_new_policy,
+    describe_policy,
+    keep_existing,
+    new_policy,
+)
 from etcdmeta.errors import DatabaseExists
 from etcdmeta.model.byte_sizes import describe_size_setting
 from etcdmeta.model.entities import Database
@@ -30,7 +37,8 @@ class CreateDatabase(Command):
     shard groups follows from its duration. For ``replicas``, ``shards_per_group``, ``shard_size``, ``max_size``,
     ``node_selector``, ``move_after`` and ``move_to``, see `CreatePolicy`.
 
-    If the database exists, nothing changes. If an option differs from the existing default policy, the command fails.
+    If the database exists, this is like `CreatePolicy` for a policy that exists: an option that differs from the
+    default policy makes the command fail.
 
     ``force``: use the name of a dropped database, even if the owners of its shards have not seen the drop.
 
@@ -107,10 +115,10 @@ class CreateDatabase(Command):
                 rule="creating a database again changes nothing, so the options must match the existing one",
                 remedy="omit the options, or alter the policy",
             )
-        return unchanged(
-            f"database {self.name!r} already exists",
-            {"database_id": database.id, "policy_id": 0 if policy is None else policy.id},
-        )
+        summary = f"database {self.name!r} already exists"
+        if policy is None:
+            return unchanged(summary, {"database_id": database.id, "policy_id": 0})
+        return keep_existing(summary, policy, self.replicas)
 
     def _describe_differences(self, policy: PolicyView | None) -> list[str]:
         """Lists what the existing default policy has instead of the requested options."""

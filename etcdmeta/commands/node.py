@@ -197,7 +197,8 @@ class UpdateNode(Command):
             return unchanged(f"node {node.id} already has these settings", result)
         builder.update(keys.node(node.id), node, **update)
         notices = describe_new_labels(snapshot, node, update.get("labels", node.labels), context.now)
-        notices += follow_node_states(builder, snapshot, {node.id: update.get("state", node.state)})
+        if "state" in update:
+            notices += follow_node_states(builder, snapshot, {node.id: update["state"]})
         return builder.build(f"changed {', '.join(sorted(update))} of node {node.id}", result, notices=notices)
 
 

@@ -44,8 +44,9 @@ SizeSetting = Annotated[int | None, PlainValidator(to_size_setting)]
 class CreatePolicy(Command):
     """Adds a retention policy to a database, and makes it the default if ``default`` is set.
 
-    If the same policy exists, nothing changes. If a policy with this name but other settings exists, the command fails.
-    It also fails if the policy exists and ``default`` is set, but another policy is the default.
+    If the same policy exists, nothing changes, except that ``replicas`` stops following the nodes if it is named. If a
+    policy with this name but other settings exists, the command fails. It also fails if the policy exists and
+    ``default`` is set, but another policy is the default.
 
     ``replicas``: the copies of each shard. None lets the number follow the nodes, up to three
     (`etcdmeta.model.auto_replicas`), and matches any number in an existing policy.
@@ -159,10 +160,7 @@ class CreatePolicy(Command):
                 rule="creating a policy again does not make it the default",
                 remedy=f"`{_format_set_default(existing)}`",
             )
-        return unchanged(
-            f"policy {self.name!r} already exists",
-            {"database_id": existing.database.id, "policy_id": existing.id},
-        )
+        return keep_existing(f"policy {self.name!r} already exists", existing, self.replicas)
 
 
 class AlterPolicy(Command):
@@ -287,6 +285,17 @@ class AlterPolicy(Command):
         builder.require_absent(new_key)
         builder.delete(old_key)
         builder.put(new_key, encode_name_ref(policy.id))
+
+
+def keep_existing(summary: str, policy: PolicyView, replicas: int | None) -> PreparedTransaction:
+    """Returns the transaction of a repeated creation. If that names the replicas, they no longer follow the nodes."""
+    result = {"database_id": policy.database.id, "policy_id": policy.id}
+    if replicas is None or not policy.record.has_auto_replicas:
+        return unchanged(summary, result)
+    builder = TransactionBuilder().update(
+        keys.policy_info(policy.database.id, policy.id), policy.record, auto_replicas=0
+    )
+    return builder.build(f"{summary}; its replication factor stays {replicas}, whatever the nodes", result)
 
 
 def describe_new_policy(context: CommandContext, database: str, policy: RetentionPolicy) -> list[str]:

@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+from etcdmeta.errors import Refused
 from etcdmeta.model.names import format_policy, list_some, pluralize
 from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.states import NodeState
 
 DEFAULT_REPLICAS: Final = 3
 
@@ -35,17 +37,31 @@ def list_auto_policies(snapshot: Snapshot) -> list[PolicyView]:
     return [policy for policy in policies if policy.record.has_auto_replicas]
 
 
-def find_outdated_policies(snapshot: Snapshot, replicas: int) -> list[PolicyView]:
-    """Returns the policies that must change if the nodes give this number."""
-    return [policy for policy in list_auto_policies(snapshot) if policy.replicas != replicas] if replicas else []
+def find_outdated_policies(snapshot: Snapshot) -> list[PolicyView]:
+    """Returns the policies whose number is not what the nodes give.
+
+    A higher number stays while draining nodes keep their shards, and no plan moves these. That is so if all nodes were
+    drained at once, and only the first of their successors has joined.
+    """
+    replicas = count_auto_replicas(snapshot)
+    outdated = [policy for policy in list_auto_policies(snapshot) if policy.replicas != replicas] if replicas else []
+    if any(policy.replicas > replicas for policy in outdated) and _has_unplanned_drain(snapshot):
+        return [policy for policy in outdated if policy.replicas < replicas]
+    return outdated
+
+
+def _has_unplanned_drain(snapshot: Snapshot) -> bool:
+    planned = {node_id for plan in snapshot.plans() if plan.is_active for node_id in plan.subjects}
+    unplanned = (node for node in snapshot.nodes() if node.state == NodeState.DRAINING and node.id not in planned)
+    return any(snapshot.owner_counts().get(node.id) for node in unplanned)
 
 
 def warn_of_fewer_replicas(snapshot: Snapshot, without: Collection[int]) -> list[str]:
     """Returns a sentence if policies get fewer replicas when these nodes stop taking shards."""
     replicas = count_auto_replicas(snapshot, without)
-    if not without or replicas == DEFAULT_REPLICAS:
+    if not without or replicas in {0, DEFAULT_REPLICAS}:
         return []
-    lowered = [policy for policy in find_outdated_policies(snapshot, replicas) if policy.replicas > replicas]
+    lowered = [policy for policy in list_auto_policies(snapshot) if policy.replicas > replicas]
     if not lowered:
         return []
     names = list_some([format_policy(policy.database.name, policy.name) for policy in lowered])
@@ -54,6 +70,17 @@ def warn_of_fewer_replicas(snapshot: Snapshot, without: Collection[int]) -> list
         f"{max(policy.replicas for policy in lowered)} to {pluralize(replicas, 'copy', 'copies')} of each shard, "
         "until another node takes shards"
     ]
+
+
+def require_reviewed_replicas(reviewed: Snapshot, current: Snapshot, without: Collection[int]) -> None:
+    """Raises `Refused` if the cluster has changed since a drain was reviewed, so that its warning was incomplete."""
+    warnings = warn_of_fewer_replicas(current, without)
+    if warnings and warnings != warn_of_fewer_replicas(reviewed, without):
+        raise Refused(
+            f"the cluster has changed meanwhile: {warnings[0]}",
+            rule="the replicas fall only after a warning",
+            remedy="repeat the command to accept that",
+        )
 
 
 def describe_auto_replicas(replicas: int) -> str:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from etcdmeta.model.durations import DAY
@@ -12,6 +13,7 @@ from etcdmeta.model.moves import is_settled
 from etcdmeta.model.plans import MovePlan, PlanKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.unreachable import is_over_a_third
+from etcdmeta.placement.active_plans import ActivePlanChanges
 from etcdmeta.placement.obstacles import find_obstacles
 
 MAX_SHARDS_PER_PLAN: Final = 100
@@ -78,3 +80,17 @@ def find_earlier_plans(snapshot: Snapshot, kind: PlanKind, now: int) -> EarlierP
 
 def is_plan_of_further_copies(plan: MovePlan) -> bool:
     return plan.kind == PlanKind.REPLICATION and plan.reason == FURTHER_COPIES_REASON
+
+
+def find_automatic_moves(snapshot: Snapshot, node_ids: Collection[int]) -> dict[int, MovePlan]:
+    """Returns the active plans of ``tiering`` and ``replicas``, by the id of each of their shards on these nodes.
+
+    No operator has started them, so a drain waits for them, instead of ending without these shards.
+    """
+    busy = {shard_id: snapshot.plan(plan_id) for shard_id, plan_id in ActivePlanChanges(snapshot).busy_shards.items()}
+    return {
+        shard_id: plan
+        for shard_id, plan in busy.items()
+        if plan.kind == PlanKind.TIERING or is_plan_of_further_copies(plan)
+        if any(map(snapshot.shard(shard_id).owner, node_ids))
+    }

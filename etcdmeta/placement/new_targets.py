@@ -86,6 +86,8 @@ def choose_targets_for(
         elif target:
             targets[number] = target
             layout.change_owners(placement, old, target)
+        elif old in plan.subjects and len(placement.planned_nodes - {old}) >= layout.wanted_owners(placement):
+            targets[number] = 0  # The replicas have fallen, so a follow-up only needs to remove the old owner.
     return targets
 
 

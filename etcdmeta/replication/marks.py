@@ -53,18 +53,19 @@ def _applies(snapshot: Snapshot, node_id: int, mark: Mark) -> bool:
     return mark.applies(owner, found[1].owner(mark.stored_on))
 
 
-def find_objector(snapshot: Snapshot, owner: ShardOwner, stored_on: int) -> int | None:
+def find_objector(snapshot: Snapshot, owner: ShardOwner, stored_on: int, min_copies: int) -> int | None:
     """A third node that reaches this live, serving owner, and cannot reach the node ``stored_on``.
 
-    A router then marks nobody, or a node that is cut off could be left with the only complete copy. This does not
-    concern a node that marks itself, because it has lost its files.
+    A router then marks nobody, or a node that is cut off could be left with the only complete copy. A write that
+    needs more copies cannot do that. Neither does this concern a node that marks itself, because it has lost its files.
     """
-    if not owner.serves or not snapshot.is_live(owner.node_id):
+    if min_copies > 1 or not owner.serves or not snapshot.is_live(owner.node_id):
         return None
     third_ids = [*snapshot.unreached_by(stored_on)]
     if awaits_peer(snapshot, stored_on) and not awaits_peer(snapshot, owner.node_id):
         third_ids += sorted(find_probers(snapshot, stored_on))  # They try at once, and report only after 20 s.
-    thirds = filter(None, map(snapshot.liveness, third_ids))
+    # A third node that is itself unreachable may be cut off together with the owner.
+    thirds = filter(None, (snapshot.liveness(each) for each in third_ids if snapshot.capabilities(each).is_reachable))
     return next((third.node_id for third in thirds if reaches(third, owner.node_id)), None)
 
 

@@ -273,7 +273,7 @@ class Write(Generic[P]):
     def _note_mark(self, part: Part[P], route: Route, owner: ShardOwner, why: str, stored_on: Sequence[int]) -> None:
         """Chooses the node in whose favour the owner is marked. If there is none, that is the cause of the failure."""
         for node_id in stored_on:
-            if (objector := find_objector(self._snapshot, owner, node_id)) is None:
+            if (objector := find_objector(self._snapshot, owner, node_id, part.min_copies)) is None:
                 self._marks[owner.node_id, why][Mark(route.shard.id, owner.attempt, node_id)] = part
                 return
             part.cause = errors.ShardUnavailable(

@@ -17,8 +17,7 @@ from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.placement import PlanDraft, plan_decommission, plan_replacement
-from etcdmeta.placement.active_plans import ActivePlanChanges
-from etcdmeta.placement.automatic_plans import is_plan_of_further_copies
+from etcdmeta.placement.automatic_plans import find_automatic_moves
 from etcdmeta.store import Fence, MetaStore
 
 log = logging.getLogger(__name__)
@@ -72,8 +71,8 @@ def follow_up_before_end(store: MetaStore, plan: MovePlan, fence: Fence | None) 
     """
     if plan.state != PlanState.RUNNING:
         return None
-    if automatic := _find_automatic_plan_in_the_way(store.latest(), plan):
-        return automatic
+    if plan.kind in _DRAINING_KINDS and (automatic := find_automatic_moves(store.latest(), plan.subjects)):
+        return next(iter(automatic.values()))
     alike = _find_alike(store.latest(), plan)
     is_follow_up = any(other.id < plan.id and other.is_active for other in alike)
     was_aborted = any(
@@ -105,21 +104,6 @@ def _find_alike(snapshot: Snapshot, plan: MovePlan) -> list[MovePlan]:
         return []
     started = (other for other in snapshot.plans() if other.prior_states)
     return [other for other in started if other.id != plan.id and purpose(other) == purpose(plan)]
-
-
-def _find_automatic_plan_in_the_way(snapshot: Snapshot, plan: MovePlan) -> MovePlan | None:
-    """An active plan of ``tiering`` or ``replicas`` with shards that this plan must still take off its nodes.
-
-    No operator has started it, so the drain waits for it, instead of ending without these shards.
-    """
-    if plan.kind not in _DRAINING_KINDS:
-        return None
-    for shard_id, plan_id in ActivePlanChanges(snapshot).busy_shards.items():
-        other = snapshot.plan(plan_id)
-        is_automatic = other.kind == PlanKind.TIERING or is_plan_of_further_copies(other)
-        if is_automatic and any(map(snapshot.shard(shard_id).owner, plan.subjects)):
-            return other
-    return None
 
 
 def _plan_again(snapshot: Snapshot, plan: MovePlan, zone_label: str, now: int) -> PlanDraft | None:

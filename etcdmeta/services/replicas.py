@@ -15,7 +15,7 @@ import time
 from collections.abc import Hashable
 
 from etcdmeta.commands.auto_replicas import AdjustReplicas
-from etcdmeta.model.auto_replicas import count_auto_replicas, find_outdated_policies
+from etcdmeta.model.auto_replicas import find_outdated_policies
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import PlanKind, PlanState
@@ -81,7 +81,7 @@ class ReplicasService(ClusterService):
 def adjust_replicas(store: MetaStore, *, timeout: float | None = None, fence: Fence | None = None) -> list[str]:
     """Commits `AdjustReplicas` until no policy is outdated. Returns the summaries."""
     done = []
-    while find_outdated_policies(snapshot := store.latest(), count_auto_replicas(snapshot)):
+    while find_outdated_policies(store.latest()):
         outcome = store.execute(AdjustReplicas(), timeout=timeout, fence=fence)
         done += [outcome.summary] if outcome.changed else []
         if not outcome.more:

@@ -43,11 +43,13 @@ def test_the_number_follows_the_nodes_up_to_three(cluster):
         assert is_lowered == (f"metrics.autogen, metrics.p go from {replicas + 1} to {replicas} cop" in str(notices))
 
 
-@pytest.mark.parametrize("how", ["create", "alter", "alter by 0.7.0"])
+@pytest.mark.parametrize("how", ["create", "create again", "alter", "alter by 0.7.0"])
 def test_a_chosen_number_stays(cluster, how):
     cluster.add_nodes(1 if how == "alter by 0.7.0" else 2)
     cluster.run(CreateDatabase(name="metrics", replicas=2 if how == "create" else None))
-    if how == "alter":
+    if how == "create again":
+        cluster.run(CreateDatabase(name="metrics", replicas=2))
+    elif how == "alter":
         cluster.run(AlterPolicy(database="metrics", name="autogen", replicas=2))
     elif how == "alter by 0.7.0":
         cluster.alter_policy(replicas=2)
@@ -69,3 +71,11 @@ def test_an_outdated_number_is_raised_for_a_new_group_but_not_after_a_drain(clus
 
     assert len(cluster.add_group(MONDAY).shards[0].owners) == 3
     assert read_replicas(cluster) == (3, True)
+
+
+def test_two_drains_at_once_do_not_both_commit(cluster):
+    cluster.add_nodes(4)
+    cluster.run(CreateDatabase(name="metrics"))
+    late = cluster.prepare(DrainNode(node_id=3))
+    cluster.run(DrainNode(node_id=4))
+    assert not cluster.commit(late)

@@ -119,7 +119,8 @@ def test_a_move_keeps_an_owner_that_the_writes_need(move, full, waits):
 )
 def test_who_objects_to_a_mark_in_favour_of_node_2(marked, reporter, missed, reached, objects):
     snapshot = report(make_cluster(7), reporter, *missed, reached=reached).snapshot()
-    assert find_objector(snapshot, marked, 2) == (reporter if objects else None)
+    assert find_objector(snapshot, marked, 2, 1) == (reporter if objects else None)
+    assert find_objector(snapshot, marked, 2, 2) is None
 
 
 @pytest.mark.parametrize(("nodes", "new_ids", "objector"), [(3, [2], 3), (3, [1, 2], None), (2, [2], None)])
@@ -128,4 +129,12 @@ def test_a_node_that_no_peer_has_reached_gets_no_shard_by_a_mark(nodes, new_ids,
     for node_id in new_ids:
         record = make_record(node_id).model_copy(update={"probes": ProbeReport(awaits_peer=True)})
         cluster.put(keys.liveness(node_id), record)
-    assert find_objector(cluster.snapshot(), owner(1), 2) == objector
+    assert find_objector(cluster.snapshot(), owner(1), 2, 1) == objector
+
+
+def test_a_zone_that_is_cut_off_objects_to_no_mark():
+    cluster = make_cluster(5)
+    for node_id in range(1, 6):
+        report(cluster, node_id, *((1, 2, 5) if node_id in (3, 4) else (3, 4)))
+    assert find_objector(cluster.snapshot(), owner(3), 1, 1) is None
+    assert find_objector(cluster.snapshot(), owner(1), 3, 1) == 2

@@ -7,7 +7,7 @@ import pytest
 from etcdmeta import admin
 from etcdmeta.commands.cluster import SetReadOnly
 from etcdmeta.commands.replication import SetGateUse
-from etcdmeta.errors import NodeOwnsShards
+from etcdmeta.errors import NodeOwnsShards, Refused
 from etcdmeta.model.durations import DAY, SECOND
 from etcdmeta.model.health import Health
 from etcdmeta.placement import plan_decommission
@@ -153,3 +153,47 @@ def test_a_drain_waits_for_the_further_copies_and_an_abort_raises_the_number(gro
     assert store.latest().policy("d").replicas == 1
     store.abort_plan(store.latest().plans()[-1].id)
     assert store.latest().policy("d").replicas == 2
+
+
+def start(change):
+    change.run(wait=False, timeout=TIMEOUT)
+
+
+def test_a_join_lowers_nothing_after_all_nodes_were_drained(growth):
+    growth.grow()
+    start(admin.prepare_drain(growth.store, 1, 2, 3))
+    growth.run()
+    growth.join()
+    growth.serve()
+    growth.store.create_shard_group("d", "autogen", NOW + DAY)
+    assert growth.store.latest().policy("d").replicas == 3
+
+    again = admin.prepare_drain(growth.store, 1, 2, 3)
+    assert "from 3 to 1 copy" in str(again.review())
+    start(again)
+    growth.run(4)
+    assert (growth.store.latest().policy("d").replicas, growth.owners()) == (1, [[4], [4]])
+
+
+def test_the_second_of_two_drains_warns_and_blocks_no_move_of_the_first(growth):
+    growth.grow()
+    growth.join()
+    first, second = (admin.prepare_drain(growth.store, node_id) for node_id in (3, 4))
+    start(first)
+    with pytest.raises(Refused, match="from 3 to 2 copies"):
+        start(second)
+    start(admin.prepare_drain(growth.store, 4))
+    growth.run(6)
+    assert growth.owners() == [[1, 2], [1, 2]]
+    assert not any(plan.is_active for plan in growth.store.latest().plans())
+
+
+def test_a_node_that_dies_during_its_further_copies_can_be_removed(growth):
+    growth.join(2)
+    growth.serve()
+    growth.apply()
+    growth.kill(2)
+    assert all(2 in owners for owners in growth.owners())
+    start(admin.prepare_remove(growth.store, 2))
+    growth.run(6)
+    assert (growth.store.latest().node(2).state, growth.owners()) == ("removed", [[1, 3], [1, 3]])

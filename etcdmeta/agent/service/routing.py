@@ -10,6 +10,7 @@ from etcdmeta.agent.service.watchcache import WatchCache
 from etcdmeta.commands.base import check_reason
 from etcdmeta.commands.replication import Mark
 from etcdmeta.errors import ClusterProblem, TooManyRequests
+from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.names import text_from_bytes
 from etcdmeta.model.routing import MissingGroup
 from etcdmeta.model.snapshot import Snapshot
@@ -105,6 +106,9 @@ class RoutingMethods:
 
 
 def _has_objector(snapshot: Snapshot, node_id: int, mark: pb.MarkOwnerRequest.Mark) -> bool:
-    shard = snapshot.find_shard(mark.shard_id)
-    owner = None if shard is None else shard.owner(node_id)
-    return owner is not None and find_objector(snapshot, owner, mark.stored_on) is not None
+    found = find_live_shard(snapshot, mark.shard_id)
+    if found is None or (owner := found[1].owner(node_id)) is None:
+        return False
+    group, shard = found
+    min_copies = shard.min_copies(snapshot.policy_of(group).replicas)
+    return find_objector(snapshot, owner, mark.stored_on, min_copies) is not None

@@ -40,6 +40,7 @@ from etcdmeta.cli.runtime.session import CONNECT_SECONDS, CliSession, confirm
 from etcdmeta.commands.node import BeginNodeRemoval, DrainNode, UndrainNode
 from etcdmeta.commands.plan import AbortPlan
 from etcdmeta.errors import EtcdMetaError
+from etcdmeta.model.auto_replicas import require_reviewed_replicas
 from etcdmeta.model.entities import Node
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import PlanState
@@ -288,6 +289,7 @@ def _remove_without_moves(session: CliSession, change: NodeChange, node: Node) -
         _print_removal_steps(session, change.snapshot, node)
         return
     confirm(session, question)
+    require_reviewed_replicas(change.snapshot, session.store().latest(), change.node_ids)
     try:
         remove_without_moves(CliOperator(session), change)
     except EtcdMetaError as error:

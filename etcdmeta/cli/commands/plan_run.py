@@ -27,7 +27,7 @@ from etcdmeta.commands.hold import require_not_held
 from etcdmeta.commands.node_selector_notices import describe_plan_selectors
 from etcdmeta.commands.tiering_notices import describe_undo_of_tiering
 from etcdmeta.errors import InvalidInput, PlanDoesNotFit
-from etcdmeta.model.auto_replicas import warn_of_fewer_replicas
+from etcdmeta.model.auto_replicas import require_reviewed_replicas, warn_of_fewer_replicas
 from etcdmeta.model.entities import ZONE_LABEL
 from etcdmeta.model.moves import move_state
 from etcdmeta.model.names import pluralize
@@ -151,7 +151,9 @@ def process_draft(
             require_not_held(session.store().latest(), "run a plan")
         if not wait_for_space:
             _require_space(session, draft, options)
-        confirm_plan(session, session.store().latest(), draft, question)
+        reviewed = session.store().latest()
+        confirm_plan(session, reviewed, draft, question)
+        require_reviewed_replicas(reviewed, session.store().latest(), draft.subjects)
     plan_id = _store_draft(session, draft, options)
     code = exit_codes.PARTLY_DONE if draft.left_out and not session.dry_run else 0
     if plan_id is None or not options.starts:
