@@ -86,8 +86,9 @@ def choose_targets_for(
         elif target:
             targets[number] = target
             layout.change_owners(placement, old, target)
-        elif old in plan.subjects and len(placement.planned_nodes - {old}) >= layout.wanted_owners(placement):
-            targets[number] = 0  # The replicas have fallen, so a follow-up only needs to remove the old owner.
+        elif cause is RetargetCause.TARGET_LEAVES and old in plan.subjects:
+            if len(placement.planned_nodes - {old}) >= layout.wanted_owners(placement):
+                targets[number] = 0  # The replicas have fallen, so a follow-up only needs to remove the old owner.
     return targets
 
 

@@ -100,7 +100,7 @@ def test_create_with_other_settings_is_refused(cluster: SimulatedCluster, fields
 
 
 def test_creating_the_default_policy_again_changes_nothing(cluster: SimulatedCluster) -> None:
-    assert not cluster.run(CreatePolicy(database="m", name="autogen", duration="INF", replicas=1, default=True)).changed
+    assert not cluster.run(CreatePolicy(database="m", name="autogen", duration="INF", default=True)).changed
 
 
 INVALID_FIELDS = [
