@@ -15,6 +15,7 @@ from etcdmeta.commands.drops import warn_of_unconfirmed_drops
 from etcdmeta.commands.hold import require_not_held
 from etcdmeta.commands.node import DrainNode, UndrainNode
 from etcdmeta.commands.plan import AbortPlan
+from etcdmeta.commands.shard import require_no_last_copies
 from etcdmeta.errors import InvalidInput, NodeOwnsShards, NodeUnavailable
 from etcdmeta.model.auto_replicas import require_reviewed_replicas, warn_of_fewer_replicas
 from etcdmeta.model.entities import ZONE_LABEL, Node
@@ -285,7 +286,8 @@ def prepare_remove(
     """Work out a removal, and change nothing.
 
     With ``force`` and a ``reason``, the shards are not moved, but lose the node as an owner; with ``allow_last`` also
-    those whose data is then lost. Raises `NodeNotFound`, and `NodeOwnsShards` if some shards cannot be moved.
+    those whose data is then lost. Raises `NodeNotFound`, `ServiceWouldEnd`, and `NodeOwnsShards` if some shards
+    cannot be moved.
     """
     check_force(force, reason)
     snapshot = require_cluster(store, store.read_consistent(timeout))
@@ -295,6 +297,8 @@ def prepare_remove(
         return change()
     if not force and (plan := _find_plan(snapshot, PlanKind.DECOMMISSION, [record.id], remove=True)):
         return change(plan=plan)
+    if force and not allow_last:
+        require_no_last_copies(snapshot, record.id)
     owned = sum(1 for _ in snapshot.shards_of(record.id))
     if force or not owned:
         owner_of = f", which is an owner of {pluralize(owned, 'shard')}" if owned else ""

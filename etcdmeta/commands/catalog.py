@@ -32,6 +32,7 @@ from etcdmeta.commands.shard import (
     FinishCopy,
     RemoveOwner,
     SetOwnerStatus,
+    require_no_last_copies,
 )
 from etcdmeta.commands.subscription import CreateSubscription, DropSubscription
 from etcdmeta.commands.user import CreateUser, DropUser, GrantPrivilege, RevokePrivilege, SetAdmin, SetPassword

@@ -7,7 +7,7 @@ other copies remain. For the moves of a plan, `etcdmeta.model.moves` decides tha
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar
 
@@ -33,8 +33,9 @@ from etcdmeta.errors import (
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress, ShardOwner
 from etcdmeta.model.leftover_files_rules import describe_discarded, find_discarded
+from etcdmeta.model.names import list_some
 from etcdmeta.model.plans import Move
-from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.start_counts import can_push
 from etcdmeta.model.states import SERVING_STATUSES, NodeState, OwnerStatus, check_owner_transition
 from etcdmeta.model.times import format_time
@@ -542,7 +543,7 @@ class RemoveOwner(Command):
                 rule=rule,
                 remedy="add an owner first (`etcdmeta shard copy --help`), or add --force --reason TEXT",
             )
-        if _is_last_copy(edit, edit.owner(self.node_id)) and not self.allow_last:
+        if _is_last_copy(others, edit.owner(self.node_id)) and not self.allow_last:
             raise ServiceWouldEnd(
                 f"node {self.node_id} is the last owner that serves shard {edit.shard.id}: the data would be lost",
                 value=0,
@@ -594,9 +595,22 @@ def describe_removal(edit: ShardEdit, owner: ShardOwner) -> str:
     return f"shard {edit.shard.id} was removed from node {owner.node_id} (it was {owner.status})"
 
 
-def _is_last_copy(edit: ShardEdit, owner: ShardOwner) -> bool:
+def require_no_last_copies(snapshot: Snapshot, node_id: int) -> None:
+    """Raises `ServiceWouldEnd`. Call it before a forced removal begins, which otherwise stops half way."""
+    last = [shard.id for _, shard, owner in snapshot.shards_of(node_id) if _is_last_copy(shard.owners, owner)]
+    if last:
+        raise ServiceWouldEnd(
+            f"node {node_id} is the last owner that serves shard{'s' * (len(last) > 1)} {list_some(last)}: "
+            "the data would be lost",
+            value=0,
+            rule="removing the last owner that serves a shard needs a second confirmation",
+            remedy="start the node; to remove it nevertheless: --force --reason TEXT --allow-last",
+        )
+
+
+def _is_last_copy(owners: Iterable[ShardOwner], owner: ShardOwner) -> bool:
     """Whether the owner serves, and no other serving owner is as good. A damaged one cannot replace an intact one."""
-    others = [other for other in edit.other_owners(owner.node_id) if other.serves]
+    others = [other for other in owners if other.serves and other.node_id != owner.node_id]
     return owner.serves and not any(owner.damage or not other.damage for other in others)
 
 
@@ -605,7 +619,7 @@ def _fail_owner(
 ) -> PreparedTransaction:
     """See `FailOwner`."""
     rule = check_owner_transition(owner.status, OwnerStatus.FAILED)
-    if _is_last_copy(edit, owner) and not force:
+    if _is_last_copy(edit.other_owners(owner.node_id), owner) and not force:
         raise ServiceWouldEnd(
             f"node {owner.node_id} is the last owner that serves shard {edit.shard.id}",
             value=0,

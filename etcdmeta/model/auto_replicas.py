@@ -31,6 +31,11 @@ def count_replicas_of_drain(snapshot: Snapshot, subjects: Collection[int]) -> in
     return count_auto_replicas(snapshot, subjects) or DEFAULT_REPLICAS
 
 
+def find_max_replicas(policy: PolicyView) -> int:
+    """Returns the most that the policy gets without an operator. A write that needs more can never succeed."""
+    return DEFAULT_REPLICAS if policy.record.has_auto_replicas else policy.replicas
+
+
 def list_auto_policies(snapshot: Snapshot) -> list[PolicyView]:
     """Returns the policies whose replicas follow the nodes."""
     policies = (policy for database in snapshot.databases() for policy in database.policies())

@@ -16,6 +16,7 @@ from etcdmeta import clock, errors
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.replication import Mark
 from etcdmeta.errors import EtcdMetaError
+from etcdmeta.model.auto_replicas import find_max_replicas
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.catch_up import FAR_BEHIND, NO_ANSWER, STORES_NOTHING
 from etcdmeta.model.entities import ShardOwner
@@ -337,7 +338,7 @@ class Write(Generic[P]):
         """Raises `InvalidInput`. It decides by the cache that has been checked, if the write has checked it."""
         snapshot = self._store.latest() if self._has_read_consistent else self._snapshot
         check_group_is_allowed(snapshot, missing, self._store.internal.clock.now())
-        replicas = snapshot.policy(self._database, self._policy).replicas
+        replicas = find_max_replicas(snapshot.policy(self._database, self._policy))
         if self._min_copies is not None and self._min_copies > replicas:
             raise _too_many_copies(self._min_copies, replicas)
 
@@ -386,14 +387,16 @@ class Write(Generic[P]):
         return [part for part in self._parts if not part.is_final]
 
     def _needs_more_than_replicas(self) -> bool:
-        return (self._min_copies or 0) > self._snapshot.policy(self._database, self._policy).replicas
+        return (self._min_copies or 0) > find_max_replicas(self._snapshot.policy(self._database, self._policy))
 
     def _lacks_owners(self, part: Part[P], route: Route) -> bool:
         return self._has_read_consistent and len(route.shard.owners) < part.min_copies
 
     def _too_few_owners(self, part: Part[P], route: Route) -> EtcdMetaError:
         if self._lacks_owners(part, route) and self._needs_more_than_replicas():
-            return _too_many_copies(part.min_copies, self._snapshot.policy(self._database, self._policy).replicas)
+            return _too_many_copies(
+                part.min_copies, find_max_replicas(self._snapshot.policy(self._database, self._policy))
+            )
         serving = len(route.shard.serving_owners())
         return errors.ShardUnavailable(
             f"shard {route.shard.id} has {serving} serving owner{'s' * (serving != 1)}",
@@ -405,7 +408,7 @@ class Write(Generic[P]):
 
 def _too_many_copies(min_copies: float, replicas: int) -> EtcdMetaError:
     return errors.InvalidInput(
-        f"min_copies is {min_copies}, but the retention policy has {replicas} replica{'s' * (replicas != 1)}",
+        f"min_copies is {min_copies}, but the retention policy has {replicas} replica{'s' * (replicas != 1)} at most",
         value=min_copies,
         rule="a write cannot have more copies than its policy keeps",
         remedy=f"use min_copies={replicas}, or give the policy more replicas",

@@ -84,6 +84,9 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
     last_copies = sum(number for shard, number in counted if _has_last_copy(shard, node.id))
     if all(shard.ready for shard in shards):
         yield from _replace_or_remove(snapshot, node, shards, now)
+    remove = f"etcdmeta node remove {node.id} --force --reason 'data lost'"
+    if not last_copies and any(shard.is_unwritable for shard in shards):
+        yield Advice(remove, "only if it is gone for good; then writes need fewer owners")
     if node.uses_gate:
         result = f"gives up the only copy of {pluralize(last_copies, 'shard')}" if last_copies else "copies them again"
         yield Advice(
@@ -96,7 +99,6 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
             yield from forced
             yield Advice(remark="Look here again for further such shards, before you go on.")
             break
-    remove = f"etcdmeta node remove {node.id} --force --reason 'data lost'"
     if last_copies:
         yield Advice(f"{remove} --allow-last", f"gives up the only copy of {pluralize(last_copies, 'shard')}")
     else:

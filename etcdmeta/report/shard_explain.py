@@ -316,7 +316,8 @@ def _explain_health(status: ShardStatus) -> tuple[str, ...]:
             needed, able = pluralize(status.min_copies, "serving owner"), count_writers(status.owners) or "none"
             return (
                 serving,
-                f"It can be read but not written: a write needs {needed}, and {able} can store it.",
+                f"It can be read but not written: a write needs {needed}, and {able} can store it. "
+                "A writer that accepts fewer copies can pass a lower min_copies.",
                 serving_rule,
             )
         case Health.DEGRADED:

@@ -494,6 +494,8 @@ class CommandMethods(ABC):
         node_id = snapshot.node(node).id
         if not force:
             check_owns_no_shards(snapshot, node_id)
+        elif not allow_last:
+            commands.require_no_last_copies(snapshot, node_id)
         begun = self.execute(commands.BeginNodeRemoval(node_id=node_id), timeout=seconds_until(deadline))
         # Until now other clients could still place shards on the node. So look again at what it owns.
         owned = [shard.id for _, shard, _ in self.latest().shards_of(node_id)] if force else []

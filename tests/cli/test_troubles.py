@@ -97,6 +97,7 @@ def test_two_of_three_owners_gone(any_site: OperatedSite) -> None:
     any_site.stop(node)
     any_site.stop(other)
     any_site.check_row("A shard can be read but not written", node=node)
+    assert "then writes need fewer owners" in " ".join(any_site.screens[f"node show {node}"].out.split())
     any_site.follow(any_site.screens[f"node show {node}"], "--force")
     assert any_site.run("etcdmeta health").code == 10
 

@@ -169,6 +169,12 @@ def test_a_write_needs_two_of_three_owners(db):
 
 
 @one_way
+def test_a_write_that_needs_more_nodes_than_have_joined_can_be_repeated(db):
+    db.create(nodes=1, replicas=None)
+    assert [refused(db, min_copies=number).is_retryable for number in (3, 4)] == [True, False]
+
+
+@one_way
 def test_of_two_owners_the_one_that_is_cut_off_does_not_get_the_shard(db):
     db.create(nodes=2, replicas=2)
     db.add_node()

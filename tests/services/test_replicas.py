@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from etcdmeta import admin
+from etcdmeta import MetaStore, admin
 from etcdmeta.commands.cluster import SetReadOnly
 from etcdmeta.commands.replication import SetGateUse
-from etcdmeta.errors import NodeOwnsShards, Refused
+from etcdmeta.errors import NodeOwnsShards, Refused, ServiceWouldEnd
 from etcdmeta.model.durations import DAY, SECOND
 from etcdmeta.model.health import Health
 from etcdmeta.placement import plan_decommission
@@ -197,3 +197,11 @@ def test_a_node_that_dies_during_its_further_copies_can_be_removed(growth):
     start(admin.prepare_remove(growth.store, 2))
     growth.run(6)
     assert (growth.store.latest().node(2).state, growth.owners()) == ("removed", [[1, 3], [1, 3]])
+
+
+def test_a_forced_removal_of_a_last_copy_is_refused_before_it_lowers_anything(growth):
+    growth.join()
+    for remove in (admin.prepare_remove, MetaStore.remove_node):
+        with pytest.raises(ServiceWouldEnd, match="shards 1, 2"):
+            remove(growth.store, 1, force=True, reason="lost")
+    assert (growth.store.latest().policy("d").replicas, growth.store.latest().node(1).state) == (2, "joined")
