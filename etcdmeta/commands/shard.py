@@ -600,7 +600,7 @@ def require_no_last_copies(snapshot: Snapshot, node_id: int) -> None:
     last = [shard.id for _, shard, owner in snapshot.shards_of(node_id) if _is_last_copy(shard.owners, owner)]
     if last:
         raise ServiceWouldEnd(
-            f"node {node_id} is the last owner that serves shard{'s' * (len(last) > 1)} {list_some(last)}: "
+            f"node {node_id} is the last owner that serves shard{'s' * (len(last) > 1)} {list_some(sorted(last))}: "
             "the data would be lost",
             value=0,
             rule="removing the last owner that serves a shard needs a second confirmation",

@@ -80,15 +80,15 @@ def choose_targets_for(
         old_owner = snapshot.shard(move.shard_id).owner(old)
         may_stay = old in layout.target_nodes and old_owner is not None and old_owner.has_intact_copy
         is_surplus = not from_node and len(placement.planned_nodes) >= layout.wanted_owners(placement)
+        can_do_without_old = len(placement.planned_nodes - {old}) >= layout.wanted_owners(placement)
         is_worse = target and _is_worse_than_staying(layout, plan, move, target)
         if is_surplus or (may_stay and (is_worse or cause is RetargetCause.OWNER_NEEDED)):
             targets[number] = 0
         elif target:
             targets[number] = target
             layout.change_owners(placement, old, target)
-        elif cause is RetargetCause.TARGET_LEAVES and old in plan.subjects:
-            if len(placement.planned_nodes - {old}) >= layout.wanted_owners(placement):
-                targets[number] = 0  # The replicas have fallen, so a follow-up only needs to remove the old owner.
+        elif cause is RetargetCause.TARGET_LEAVES and old in plan.subjects and can_do_without_old:
+            targets[number] = 0  # The replicas have fallen, so a follow-up only needs to remove the old owner.
     return targets
 
 

@@ -336,7 +336,7 @@ def test_a_node_follows_its_shards_through_an_outage_a_compaction_and_a_restore(
 
     writer, follower = site.writer(), site.proxied()
     create_nodes(writer, 2)
-    writer.create_database("metrics", group_duration="1h", shards_per_group=4)
+    writer.create_database("metrics", group_duration="1h", shards_per_group=4, replicas=1)
     writer.create_shard_group("metrics", "", NOW)
     replay = OwnershipReplay(follower, 1)
     replay.follow_to(writer.snapshot())

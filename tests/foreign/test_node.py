@@ -162,7 +162,7 @@ def test_it_routes_points_and_takes_over_a_hot_shard(
 @pytest.mark.long
 def test_it_puts_points_where_the_library_looks_for_them(etcd_store, start_agent, start_node):
     nodes = {node.id: node for node in (start_node(start_agent()) for _ in range(3))}
-    etcd_store.create_database("metrics")
+    etcd_store.create_database("metrics", replicas=1)
     for number in range(12):
         if number == 6:
             etcd_store.truncate_shard_groups(NOW)

@@ -89,7 +89,7 @@ def test_space_is_freed_as_usual(site, is_report_refused, monkeypatch):
 
         monkeypatch.setattr(ReportFiles, "prepare", refuse)
     with running(site, 1) as disk:
-        site.store.create_database("new")
+        site.store.create_database("new", replicas=1)
         new = create_group(site, 0, "new")[1]
         assert disk.settled() == {1, 2, lost, new}
         site.store.drop_database("new")
@@ -156,7 +156,7 @@ def test_a_late_node_keeps_files_whose_ids_were_used_again(site):
     restore(site)
     lost = create_group(site, 2)[2]
     restore(site)
-    site.store.create_database("new", group_duration="1h")
+    site.store.create_database("new", replicas=1, group_duration="1h")
     assert lost in create_group(site, 0, "new").values()
     site.store.drop_database("new")
     with running(site, 2) as disk:

@@ -57,6 +57,7 @@ def test_a_drain_survives_writes_deletions_and_a_kill_of_each_side(tmp_path, etc
         start(*machines)
         create_database(site)
         with site.open_store() as store:
+            store.alter_policy("weather", "autogen", replicas=2)  # One machine must be free for the drain.
             group = store.create_shard_group("weather", "", time.time_ns())
         # The points fall into several windows, so that a repeated copy gets further files.
         ages = [time.time_ns() - group.start - hour * HOUR for hour in range(1, 7)]

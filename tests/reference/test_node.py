@@ -184,7 +184,7 @@ def test_a_missing_database_has_the_words_of_influxdb(cluster):
 @pytest.mark.long
 def test_refusals_store_nothing(cluster):
     one, two, port = cluster
-    request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE strict")
+    request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE strict WITH REPLICATION 1")
     for url, body, status, text in [
         ("write?db=strict", b"m v=1 1767225600", 400, "precision=s"),  # first, while 1970 has no shard group
         ("write?db=strict", b"# note\nm v=\n", 400, "line 2"),
@@ -254,7 +254,7 @@ def test_gzip_may_be_filled_with_zeros(cluster, encoding):
 @pytest.mark.long
 def test_large_writes_are_sent_in_batches(cluster):
     one, _, port = cluster
-    request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE large WITH DURATION 1d")
+    request(f"127.0.0.1:{port}/query", b"q=CREATE DATABASE large WITH DURATION 1d REPLICATION 1")
     now = time.time_ns()
     lines = "".join(f"m,long={'x' * 10_000} v={n}i {now + n}\n" for n in range(550))
     status, text = request(f"{one}/write?db=large&min_copies=2", lines.encode())

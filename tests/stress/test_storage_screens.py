@@ -29,10 +29,10 @@ def run(etcd_cli):
     return lambda line: etcd_cli(*shlex.split(line), env=settings, stdin="y\n", terminal=True)
 
 
-def follow_health(run, finding):
+def follow_health(run, finding, code=10):
     """Checks the finding, and runs the remedies that `health` suggests. Returns them."""
     health = run("health")
-    assert (health.code, finding in health.out) == (10, True), health.out
+    assert (health.code, finding in health.out) == (code, True), health.out
     commands = re.findall(r"etcdmeta (?!shard status)([^#\n]+?) +#", health.out)
     for command in commands:
         result = run(command)
@@ -81,7 +81,7 @@ def test_a_full_node_is_named_and_emptied(site, run, monkeypatch):
     disk.lacks = "blocks"
     site.store.wait_for(lambda now: now.storage_problem(full.node_id))
 
-    assert follow_health(run, "disk full: n1") == ["node drain 1", "cluster delete-files 1"]
+    assert follow_health(run, "disk full: n1", code=11) == ["node drain 1", "cluster delete-files 1"]
     wait_until(lambda: not full.storage.rows, lambda: f"it keeps the shards {list(full.storage.rows)}")
     assert spare.storage.times(shard.id) == times(make_points(25))
     disk.lacks = None
