@@ -119,7 +119,7 @@ def test_it_routes_points_and_takes_over_a_hot_shard(
     store, acknowledged = etcd_store, set()
     rig = stack.enter_context(NodeRig(etcd_cluster.endpoints, store.cluster_name, tmp_path))
     (python,) = rig.start_nodes(1, storage=ParquetStorage, routes=make_routes)
-    store.create_database("metrics")
+    store.create_database("metrics", replicas=1)
     (shard,) = store.create_shard_group("metrics", "", NOW).shards
     first, second = start_node(start_agent(), SlowNode), start_node(start_agent(python.address), SlowNode)
 

@@ -139,7 +139,7 @@ def curl(agent, script):
 
 def assert_has_metrics(store):
     policy = store.read_consistent().policy("metrics", "")
-    assert (policy.duration, policy.replicas) == (30 * 86400 * 10**9, 2)
+    assert (policy.duration, policy.record.has_auto_replicas) == (30 * 86400 * 10**9, True)
 
 
 def test_curl_creates_a_database(agent, etcd_store):
