@@ -225,9 +225,14 @@ def _match_policies(layout: ClusterLayout, only_database: int | None, only_polic
 def plan_further_copies(snapshot: Snapshot, now: int, max_shards: int) -> PlanDraft | None:
     """Adds the owners that shards lack whose replicas follow the nodes, as far as sound nodes have room for them.
 
-    The newest shards come first, because they take the writes. Returns None if there is no such policy.
+    The newest shards come first, because they take the writes. Returns None if no such shard lacks an owner.
     """
-    policies = {(policy.database.id, policy.id) for policy in list_auto_policies(snapshot)}
+    policies = {
+        (policy.database.id, policy.id)
+        for policy in list_auto_policies(snapshot)
+        for owners in snapshot.shard_index().sections.get((policy.database.id, policy.id, False), ())
+        if 0 < len(owners) < policy.replicas
+    }
     if not policies:
         return None
     layout, shards = ClusterLayout(snapshot, ages_at=now, is_repair=True), 0

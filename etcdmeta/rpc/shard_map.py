@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from functools import lru_cache
+from collections.abc import Callable, Iterator
+from functools import cache, lru_cache, partial
+from itertools import starmap
 
 from etcdmeta.commands.base import find_unreadable_keys
 from etcdmeta.model.changed_groups import find_groups_of_changed_policies
@@ -50,18 +51,17 @@ def _changed_entries(before: Snapshot | None, after: Snapshot, groups: set[int] 
         if before is None or node != _node(before, node_id):
             yield pb.ShardMapUpdate(nodes=[node])
     groups = set(new.groups.keys_that_differ(old.groups) if groups is None else groups)
+    replicas_of = cache(partial(_replicas, after))
     for database_id in new.databases.keys_that_differ(old.databases):
         had, has = _policies(before, database_id), _policies(after, database_id)
         changed = [policy for policy in has.values() if policy != had.get(policy.id)]
         yield pb.ShardMapUpdate(policies=changed, removed_policies=had.keys() - has.keys())
         for policy_id in had.keys() & has.keys():
-            if before is not None and _replicas(before, database_id, policy_id) != _replicas(
-                after, database_id, policy_id
-            ):
+            if before is not None and _replicas(before, database_id, policy_id) != replicas_of(database_id, policy_id):
                 groups.update(new.databases[database_id].policies[policy_id].live_group_ids())  # for `min_copies`
     groups.update(find_groups_of_changed_policies(old, new))
     for group_id in groups:
-        yield _group_entry(after, group_id)
+        yield _group_entry(after, group_id, replicas_of)
 
 
 def _replicas(snapshot: Snapshot, database_id: int, policy_id: int) -> int:
@@ -89,7 +89,7 @@ def _policies(snapshot: Snapshot | None, database_id: int) -> dict[int, pb.MapPo
     }
 
 
-def _group_entry(snapshot: Snapshot, group_id: int) -> pb.ShardMapUpdate:
+def _group_entry(snapshot: Snapshot, group_id: int, replicas_of: Callable[[int, int], int]) -> pb.ShardMapUpdate:
     """Builds no models, because a whole map can have a million groups."""
     row = snapshot.tables.groups.get(group_id)
     if (
@@ -102,31 +102,32 @@ def _group_entry(snapshot: Snapshot, group_id: int) -> pb.ShardMapUpdate:
     shards = entry.groups.add(
         id=group_id, policy_id=row[4], start=group.start, end=group.end, write_end=group.effective_end, revision=row[1]
     ).shards
-    replicas = _replicas(snapshot, row[3], row[4])
+    replicas = replicas_of(row[3], row[4])
     for shard in stored.shards[:]:
-        owners = [
-            _owner(
-                o.node_id,
-                o.status,
-                o.attempt,
-                o.catch_up_attempt if o.has_served else None,
-                bool(o.damage),
-                o.damage_accepted,
-            )
+        facts = [
+            (o.node_id, o.status, o.attempt, o.has_served, o.catch_up_attempt, bool(o.damage), o.damage_accepted)
             for o in shard.owners[:]
         ]
-        min_copies = find_min_copies([record for record, _ in owners], replicas)
-        shards.add(id=shard.id, token=shard.last_attempt, owners=[owner for _, owner in owners], min_copies=min_copies)
+        owners, min_copies = _owners(replicas, *facts)
+        shards.add(id=shard.id, token=shard.last_attempt, owners=owners, min_copies=min_copies)
     return entry
 
 
 @lru_cache(maxsize=4096)
+def _owners(replicas: int, *facts: tuple[int, str, int, bool, int, bool, bool]) -> tuple[list[pb.MapOwner], int]:
+    """The owners of a shard, and its ``min_copies``."""
+    found = list(starmap(_owner, facts))
+    return [owner for _, owner in found], find_min_copies([record for record, _ in found], replicas)
+
+
+@lru_cache(maxsize=4096)
 def _owner(
-    node_id: int, stored_status: str, attempt: int, catch_up: int | None, is_damaged: bool, is_accepted: bool
+    node_id: int, stored_status: str, attempt: int, has_served: bool, catch_up: int, is_damaged: bool, is_accepted: bool
 ) -> tuple[ShardOwner, pb.MapOwner]:
-    """``catch_up``: the ``catch_up_attempt`` of an owner that has served."""
     status = stored_status or OwnerStatus.ACTIVE
-    owner = ShardOwner(node_id=node_id, status=status, attempt=attempt, catch_up_attempt=catch_up, has_served=True)
+    owner = ShardOwner(
+        node_id=node_id, status=status, attempt=attempt, has_served=has_served, catch_up_attempt=catch_up
+    )
     return owner, pb.MapOwner(
         node_id=node_id,
         serves=owner.serves,
