@@ -41,6 +41,8 @@ OLD_DISK = "the disk is an older image of the node's disk"
 """The reason for the damage of a node that `Gate.has_missed_a_start`."""
 
 _MAX_WAITING_THREADS = 32
+_LAST_CHECK_SECONDS = 2.0
+"""How long `Gate.close` waits for a check of the disk that has outlasted its request or job. It may hang."""
 
 
 class _Use(Enum):
@@ -127,6 +129,10 @@ class Gate:
             self._is_closed = True
         with self._left:
             self._release_file_if_done()
+            self._left.wait_for(lambda: self._list_uses() != {_Use.CHECK}, _LAST_CHECK_SECONDS)
+
+    def _list_uses(self) -> set[_Use]:
+        return {use for inside in self._inside.values() for use, _ in inside}
 
     def _release_file_if_done(self) -> None:
         """No other gate may start earlier: its exports would not wait for the writes that this one has admitted."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import threading
 import warnings
 from contextlib import ExitStack
 from unittest.mock import Mock
@@ -10,9 +11,10 @@ import pytest
 
 from etcdmeta import errors
 from etcdmeta.replication import Gate
+from etcdmeta.replication.gate import find_checks
 from etcdmeta.store.cache_file import save_snapshot
-from tests.replication.database import NOW, Database
-from tests.store.worlds import etcd_world
+from tests.replication.database import NOW, TIMEOUT, Database
+from tests.store.worlds import etcd_world, wait_until
 
 
 def enter(admission):
@@ -268,3 +270,24 @@ def test_no_points_until_a_restore_is_accepted(etcd_cluster_factory, tmp_path):
         with pytest.raises(errors.StaleRoute, match="epoch"):
             enter(node.gate.admit(lost))
         db.check()
+
+
+def test_a_new_gate_opens_although_a_check_has_outlasted_its_job(db, monkeypatch):
+    monkeypatch.setattr("etcdmeta.replication.gate._LAST_CHECK_SECONDS", TIMEOUT)
+    (node,) = db.create(nodes=1, replicas=1)
+    entered = threading.Event()
+
+    def exists(_shard_id):
+        entered.set()
+        wait_until(lambda: gate._is_closed, "the gate is being closed")
+        return True
+
+    node.gate.close()
+    gate = Gate(node.store, 1, node.gate_file, shard_exists=exists)
+    checks = find_checks(gate)
+    checks.threads.submit(checks.record, 1)
+    assert entered.wait(TIMEOUT)
+    gate.close()
+    node.open_gate()
+    db.write()
+    db.check()
