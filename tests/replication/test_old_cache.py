@@ -1,6 +1,7 @@
 """After a crash, a node's jobs can start with a snapshot from the cache file, which lacks the latest commits."""
 
 import threading
+from itertools import chain, repeat
 from unittest.mock import Mock
 
 import pytest
@@ -126,7 +127,8 @@ def test_a_copy_does_not_pause_for_long_because_etcd_was_away(db, monkeypatch):
     db.store.begin_copy(1, 1, 2)
     db.store.drain_node(2)
     current = node.store.read_consistent()
-    monkeypatch.setattr(node.store, "read_consistent", Mock(side_effect=[*30 * [Unavailable("no answer")], current]))
+    answers = chain(30 * [Unavailable("no answer")], repeat(current))  # The count of starts asks, too.
+    monkeypatch.setattr(node.store, "read_consistent", Mock(side_effect=answers))
     node.start(times=CopyTimes(first_retry=0.01, longest_commit_pause=0.01))
     db.wait_status(2, None)
     assert node.copies == 0
