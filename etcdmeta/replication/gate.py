@@ -41,8 +41,8 @@ OLD_DISK = "the disk is an older image of the node's disk"
 """The reason for the damage of a node that `Gate.has_missed_a_start`."""
 
 _MAX_WAITING_THREADS = 32
-_LAST_CHECK_SECONDS = 2.0
-"""How long `Gate.close` waits for a check of the disk that has outlasted its request or job. It may hang."""
+_OWN_WORK_SECONDS = 5.0
+"""How long `Gate.close` waits for the gate's own work on the disk, which may hang."""
 
 
 class _Use(Enum):
@@ -129,10 +129,12 @@ class Gate:
             self._is_closed = True
         with self._left:
             self._release_file_if_done()
-            self._left.wait_for(lambda: self._list_uses() != {_Use.CHECK}, _LAST_CHECK_SECONDS)
+            self._left.wait_for(lambda: not self._has_only_own_work(), _OWN_WORK_SECONDS)
 
-    def _list_uses(self) -> set[_Use]:
-        return {use for inside in self._inside.values() for use, _ in inside}
+    def _has_only_own_work(self) -> bool:
+        """Whether only checks and the confirmation of a drop are inside. The program cannot wait for those itself."""
+        inside = [entry for entries in self._inside.values() for entry in entries]
+        return bool(inside) and all(use is _Use.CHECK or ticket.shard_id == NO_SHARD for use, ticket in inside)
 
     def _release_file_if_done(self) -> None:
         """No other gate may start earlier: its exports would not wait for the writes that this one has admitted."""

@@ -272,8 +272,9 @@ def test_no_points_until_a_restore_is_accepted(etcd_cluster_factory, tmp_path):
         db.check()
 
 
-def test_a_new_gate_opens_although_a_check_has_outlasted_its_job(db, monkeypatch):
-    monkeypatch.setattr("etcdmeta.replication.gate._LAST_CHECK_SECONDS", TIMEOUT)
+@pytest.mark.parametrize("work", ["a check", "the confirmation of a drop"])
+def test_a_new_gate_opens_although_the_old_one_was_at_work(db, monkeypatch, work):
+    monkeypatch.setattr("etcdmeta.replication.gate._OWN_WORK_SECONDS", TIMEOUT)
     (node,) = db.create(nodes=1, replicas=1)
     entered = threading.Event()
 
@@ -285,9 +286,12 @@ def test_a_new_gate_opens_although_a_check_has_outlasted_its_job(db, monkeypatch
     node.gate.close()
     gate = Gate(node.store, 1, node.gate_file, shard_exists=exists)
     checks = find_checks(gate)
-    checks.threads.submit(checks.record, 1)
+    if work == "a check":
+        checks.threads.submit(checks.record, 1)
+    else:
+        monkeypatch.setattr(checks, "end_drop", exists)
+        db.store.drop_database("metrics")
     assert entered.wait(TIMEOUT)
     gate.close()
-    node.open_gate()
-    db.write()
-    db.check()
+    with Gate(node.store, 1, node.gate_file, shard_exists=node.exists) as new:
+        assert not new.find_disk_problem()
