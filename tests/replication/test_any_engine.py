@@ -428,7 +428,8 @@ def test_an_older_image_heals(db, shares_in_image, shares_later, shares_at_end):
 
 @pytest.mark.long
 @pytest.mark.parametrize("counts", ["while it runs", "at its stop"])
-def test_an_image_of_a_running_node_is_outdated_by_later_writes(db, counts):
+def test_an_image_of_a_running_node_is_outdated_by_later_writes(db, monkeypatch, counts):
+    monkeypatch.setattr("etcdmeta.copies.start_count._STOP_TIMEOUT_SECONDS", TIMEOUT)
     node, _ = db.create(nodes=2, replicas=2)
     wait_for_count(db, node, lambda: node.start(raise_start_count=3600 if counts == "at its stop" else 0.02))
     gate_file = node.gate.path.read_bytes()
@@ -439,7 +440,7 @@ def test_an_image_of_a_running_node_is_outdated_by_later_writes(db, counts):
     node.stop()
     node.gate.path.write_bytes(gate_file)
     node.open_gate()
-    assert node.gate.has_missed_a_start(db.store.latest())
+    assert node.gate.has_missed_a_start(db.store.read_consistent())
 
 
 @pytest.mark.long
@@ -447,9 +448,12 @@ def test_a_stop_before_the_start_was_counted_outdates_an_image(db, monkeypatch):
     node, _ = db.create(nodes=2, replicas=2)
     restart(db, node)
     gate_file = node.gate.path.read_bytes()
-    monkeypatch.setattr(StartCount, "step", lambda _: asyncio.Event().wait())
+    has_begun = threading.Event()
+    monkeypatch.setattr(StartCount, "step", lambda _: has_begun.set() or asyncio.Event().wait())
+    monkeypatch.setattr("etcdmeta.copies.start_count._STOP_TIMEOUT_SECONDS", TIMEOUT)
     node.open_gate()
     node.start()
+    assert has_begun.wait(TIMEOUT)
     db.write()
     node.stop()
     node.gate.path.write_bytes(gate_file)
