@@ -3,8 +3,8 @@
 An `Impairment` is a cause, and `_describe` is the table of what each one leaves of a node. To add a cause, add it to
 `Impairment`, give it a row, and find it in `Snapshot.capabilities`. If a node has several, it can do what all allow.
 
-All of this is a preference (invariant I3 in schemas/README.md). The rules that keep points safe do not ask here: marks,
-damage, salvage and the deletion of files use `Snapshot.is_live` alone.
+All of this is a preference (invariant I3 in schemas/README.md). The rules that keep points safe do not depend on it:
+damage, salvage and the deletion of files use `Snapshot.is_live` alone, and a router asks here only to refuse a mark.
 """
 
 from __future__ import annotations
