@@ -21,8 +21,9 @@ from etcdmeta.copies.times import DEFAULT_TIMES, CopyTimes
 from etcdmeta.errors import Fenced, Refused, TooStale
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
+from etcdmeta.replication.doubts import Doubts
 from etcdmeta.replication.expired_shards import ExpiredShards
-from etcdmeta.replication.gate import find_checks, find_expired_shards
+from etcdmeta.replication.gate import find_checks, find_expired_shards, find_gate_doubts
 from etcdmeta.replication.stored_shards import StoredShards
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Clock
@@ -48,6 +49,27 @@ class DamageGate(Protocol):
     def count_start(self, snapshot: Snapshot) -> int: ...
 
 
+class DoubtKeeper(Protocol):
+    """What the jobs need of a gate that knows doubt. All methods but `attend` block, and raise `EtcdMetaError`."""
+
+    doubts: Doubts
+
+    def attend(self, is_attended: bool) -> None:
+        """Says whether the jobs run."""
+
+    def note_write(self, shard_id: int) -> None:
+        """Returns when the disk shows that the shard takes points now."""
+
+    def list_written(self, since: int) -> set[int] | None:
+        """The shards that may have taken points at this time or later. None if the notes do not say."""
+
+    def renew(self) -> None:
+        """Makes the next start one in doubt. If no copy is in doubt now, `Doubts.since` becomes the present."""
+
+    def prove_stop(self) -> None:
+        """Spares the next start the doubt, unless there is one now. The count of starts covers all writes."""
+
+
 class SearchedShards(Protocol):
     """What the search for lost shards needs of a node's files. The methods may raise `ShardUnavailable`."""
 
@@ -69,6 +91,7 @@ class JobContext:
     - ``transfer``: the database's, as a `CheckedTransfer` if the gate has ``gate_checks``.
     - ``searched_shards``: None if nobody records which shards have data. A `DatabaseNode` passes its own.
     - ``damage_gate``: the gate, unless it is a stand-in that has only what deletions need.
+    - ``doubt_keeper``: None if the gate knows no doubt.
     - ``expired_shards``: None if there is neither a `Gate` nor a ``grace_file`` beside which to keep them.
     - ``sharing``: gives the owners of a shard this node's rows. None if the database cannot do that.
     - ``can_check_files``: whether the transfer has `ShardTransfer.check_files`, or gets it from the gate.
@@ -108,6 +131,7 @@ class JobContext:
         self.commits = Commits(store, node_id, fence, times, self.threads)
         self.reservations = Reservations()
         self.damage_gate = _as_damage_gate(gate)
+        self.doubt_keeper: DoubtKeeper | None = find_gate_doubts(gate)
         # The gate of a database in another process does not see its writes.
         self.count_writes: CountWrites = getattr(gate, "count_writes", dict)
         self.count_ended_writes: Callable[[], int] | None = getattr(gate, "count_ended_writes", None)

@@ -26,13 +26,15 @@ from etcdmeta.copies.copy_requests import (
     replacement_source,
 )
 from etcdmeta.copies.copy_room import Claim, CopyRoom, Report
+from etcdmeta.copies.doubt_reports import DoubtReporting
 from etcdmeta.copies.file_inventory import FileInventory
 from etcdmeta.copies.headway import Headway, Headways
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.retries import Retries, Retry
 from etcdmeta.copies.transfer_calls import copy_shard
-from etcdmeta.errors import CopyCancelled, EtcdMetaError, StoreClosed
+from etcdmeta.errors import CopyCancelled, EtcdMetaError, StoreClosed, TooStale
 from etcdmeta.model.capabilities import Impairment
+from etcdmeta.model.doubts import find_reported_pulls
 from etcdmeta.model.entities import DiskUsage
 from etcdmeta.model.names import format_size
 from etcdmeta.model.returning import find_returning_nodes
@@ -47,8 +49,18 @@ class Copier(NodeJob):
 
     NAME = "copying"
 
-    def __init__(self, context: JobContext, requested: RequestedCopies, inventory: FileInventory, at_once: int) -> None:
+    def __init__(
+        self,
+        context: JobContext,
+        requested: RequestedCopies,
+        inventory: FileInventory,
+        at_once: int,
+        doubt_reporting: DoubtReporting | None = None,
+    ) -> None:
         super().__init__(context)
+        self._doubt_reporting = doubt_reporting
+        self._source_pulls: dict[CopyKey, frozenset[int]] = {}
+        """What a source in doubt had pulled at all tries of an attempt, because a try may skip what is compared."""
         self._requested = requested
         self._inventory = inventory
         self._at_once = at_once
@@ -82,6 +94,7 @@ class Copier(NodeJob):
         if self._context.gate is not None and snapshot.has_unaccepted_restore:
             requested = {}  # the gates of the sources would refuse
         self._reporters = {key: reporter for key, reporter in self._reporters.items() if key in requested}
+        self._source_pulls = {key: pulled for key, pulled in self._source_pulls.items() if key in requested}
         disk = snapshot.disk_usage(self._context.node_id)
         self._retries.keep_only(lambda key, retry: key in requested and not _has_more_room(disk, retry))
         for key, task in self._running.items():
@@ -293,7 +306,9 @@ class Copier(NodeJob):
             if context.gate is None:
                 await self._inventory.require_replaceable(copy.shard.id)
             if not context.find_damage(copy.shard.id):
+                inherited = self._note_source_doubt(snapshot, copy)
                 await self._copy_within_room(snapshot, copy, reporter, claim, headway)
+                await self._inherit_doubt(copy, inherited)
         except StoreClosed:
             raise
         except asyncio.CancelledError as error:
@@ -304,6 +319,20 @@ class Copier(NodeJob):
         except Exception as error:  # noqa: BLE001 - the transfer may raise anything
             return error
         return None
+
+    def _note_source_doubt(self, snapshot: Snapshot, copy: RequestedCopy) -> frozenset[int] | None:
+        """Returns from whom this copy will count as having pulled. None if its source is beyond doubt."""
+        pulled = find_reported_pulls(snapshot, copy.shard.id, copy.source)
+        if pulled is not None:
+            self._source_pulls[copy.key] = self._source_pulls.get(copy.key, pulled) & pulled
+        return self._source_pulls[copy.key] | {copy.source} if copy.key in self._source_pulls else None
+
+    async def _inherit_doubt(self, copy: RequestedCopy, pulled: frozenset[int] | None) -> None:
+        """The copy is as sure as its source. The metadata must show a doubt before it shows that the owner serves."""
+        if (reporting := self._doubt_reporting) is not None:
+            reporting.doubts.inherit(copy.shard.id, pulled)
+            if pulled is not None and not await reporting.report():
+                raise TooStale("the node cannot report yet that the copy is in doubt")
 
     async def _copy_within_room(
         self, snapshot: Snapshot, copy: RequestedCopy, reporter: ProgressReporter, claim: Claim, headway: Headway

@@ -13,6 +13,11 @@ class SourceFailed(Exception):
     """
 
 
+def describe_source_failure(error: BaseException) -> str:
+    """The reason for a text that names the source already."""
+    return shorten_reason(str(error)) if isinstance(error, SourceFailed) and str(error) else format_reason(error)
+
+
 def describe_failure(copy: RequestedCopy, error: BaseException) -> str:
     """The reason in the record of the owner."""
     if isinstance(error, SourceFailed):

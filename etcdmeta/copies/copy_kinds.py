@@ -14,7 +14,7 @@ from typing import Final, assert_never
 from etcdmeta.model.entities import ShardOwner
 
 MERGE_ATTEMPT: Final = 0
-"""The ``attempt`` of a `CopyJob` that is a merge. Real attempts count from 1."""
+"""The ``attempt`` of a `CopyJob` that is a merge or a pull. Real attempts count from 1."""
 
 
 class CopyKind(Enum):
@@ -24,6 +24,7 @@ class CopyKind(Enum):
     RETURN = auto()  # It has served the shard, and has only missed writes.
     HEAL = auto()  # Its copy was damaged, and the damaged parts are removed.
     MERGE = auto()  # After a restore, it adds the points of another node to a shard that it may be serving.
+    PULL = auto()  # It serves the shard, but its copy is in doubt.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,8 +51,10 @@ class CopyRules:
     log_level: int = logging.INFO
 
 
-def find_copy_kind(owner: ShardOwner | None, attempt: int) -> CopyKind:
+def find_copy_kind(owner: ShardOwner | None, attempt: int, *, is_pull: bool = False) -> CopyKind:
     """``owner`` is the target of the copy."""
+    if is_pull:
+        return CopyKind.PULL
     if owner is None or attempt == MERGE_ATTEMPT:
         return CopyKind.MERGE
     if owner.damage:
@@ -61,9 +64,9 @@ def find_copy_kind(owner: ShardOwner | None, attempt: int) -> CopyKind:
     return CopyKind.NEW
 
 
-def find_copy_rules(owner: ShardOwner | None, attempt: int) -> CopyRules:
+def find_copy_rules(owner: ShardOwner | None, attempt: int, *, is_pull: bool = False) -> CopyRules:
     """The row of the table for this copy."""
-    return _describe(find_copy_kind(owner, attempt))
+    return _describe(find_copy_kind(owner, attempt, is_pull=is_pull))
 
 
 def _describe(kind: CopyKind) -> CopyRules:
@@ -109,6 +112,16 @@ def _describe(kind: CopyKind) -> CopyRules:
                 takes_whole_files=False,  # A running query could meet the deleted rows of a new file.
                 makes_room=False,
                 outcome="the node has the points of both copies",
+            )
+        case CopyKind.PULL:
+            return CopyRules(
+                adds_shard=False,
+                has_most=True,
+                checks_own_copy=False,
+                trusts_digests=True,
+                takes_whole_files=False,  # The copy may answer reads while it pulls; see a merge.
+                makes_room=False,
+                outcome="the node has all points of the other copy",
             )
         case _:
             assert_never(kind)

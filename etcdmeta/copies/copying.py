@@ -62,7 +62,7 @@ class Copying:
     It runs from `start` to `stop`, in a thread with an asyncio loop, in which ``transfer`` runs, too.
 
     - ``gate``: the node's `Gate`. With it, the node also catches up by itself after it has missed writes or has
-      reported damage, looks for lost shards, and counts its starts.
+      reported damage, looks for lost shards, counts its starts, and pulls the shards that are in doubt after a crash.
     - ``at_once``: how many shards are copied at the same time.
     - ``grace``: seconds until the files of a shard are deleted that the node no longer owns. None keeps them until an
       operator deletes them. After a restore, files that the metadata does not explain are kept until they are released.
@@ -143,7 +143,10 @@ class Copying:
         self._thread.start()
 
     def stop(self, timeout: float = 10.0) -> None:
-        """Interrupt all copies without changing the metadata. The next process starts them again."""
+        """Interrupt all copies, which the next process starts again. Call this after the node's last write.
+
+        While the gate and the store are open, it records an orderly stop. Otherwise the next start is in doubt.
+        """
         check_optional_seconds(timeout)
         self._must_stop = True
         if self._loop is not None:
@@ -154,6 +157,7 @@ class Copying:
 
     def _run_thread(self) -> None:
         asyncio.run(self._run_jobs())  # noqa: TID251
+        self._jobs.prove_stop()
 
     async def _run_jobs(self) -> None:
         self._loop = asyncio.get_running_loop()  # noqa: TID251

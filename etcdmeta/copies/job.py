@@ -59,6 +59,8 @@ class NodeJob(ABC):
 
     def __init__(self, context: JobContext) -> None:
         self._context = context
+        self.has_stepped = asyncio.Event()
+        """Set when the first step has ended, also with a failure."""
         self._alarms = {urgency: asyncio.Event() for urgency in Urgency}
         """Each is set if there is news of at least this urgency."""
         self._failed_steps = 0
@@ -112,6 +114,7 @@ class NodeJob(ABC):
         while True:
             self._take_news()
             sleep = await self._try_step()
+            self.has_stepped.set()
             await self._sleep(sleep)
 
     async def _try_step(self) -> Sleep:

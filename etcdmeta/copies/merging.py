@@ -16,7 +16,7 @@ from etcdmeta import clock
 from etcdmeta.commands.hold import HoldCluster, ReportMerge, RequestMerge
 from etcdmeta.copies.cancellation import cancel_all
 from etcdmeta.copies.context import JobContext
-from etcdmeta.copies.copy_failure import SourceFailed
+from etcdmeta.copies.copy_failure import describe_source_failure
 from etcdmeta.copies.copy_kinds import MERGE_ATTEMPT, find_copy_rules
 from etcdmeta.copies.file_inventory import FileInventory, is_restore_news
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
@@ -26,7 +26,6 @@ from etcdmeta.model.files_after_restore_record import FileReport, MergeState
 from etcdmeta.model.files_after_restore_rules import MergeStatus, MergeStep, is_merging, merge_status, merge_steps
 from etcdmeta.model.health import format_seconds
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.replication.marks import format_reason, shorten_reason
 from etcdmeta.seconds import check_optional_seconds, check_seconds
 from etcdmeta.store import MetaStore
 from etcdmeta.store.listeners import Publication
@@ -205,8 +204,7 @@ class ShardMerger(NodeJob):
             log.info("%s has ended unfinished: it was interrupted", name)
             raise
         except Exception as error:  # noqa: BLE001 - the transfer may raise anything
-            has_text = isinstance(error, SourceFailed) and str(error)
-            reason = shorten_reason(str(error)) if has_text else format_reason(error)
+            reason = describe_source_failure(error)
             log.warning("%s failed: %s", name, reason)
             return reason
         rules, duration = find_copy_rules(None, MERGE_ATTEMPT), format_seconds(clock.monotonic() - began_at)

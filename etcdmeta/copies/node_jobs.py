@@ -15,6 +15,7 @@ from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copier import Copier
 from etcdmeta.copies.copy_requests import RequestedCopies
 from etcdmeta.copies.disk_check import DiskCheck
+from etcdmeta.copies.doubt_reports import DoubtReporting
 from etcdmeta.copies.expired_shard_check import ExpiredShardCheck
 from etcdmeta.copies.file_checking import FileChecking
 from etcdmeta.copies.file_deletion import FileDeletion
@@ -24,6 +25,7 @@ from etcdmeta.copies.healing import Healing
 from etcdmeta.copies.job import NodeJob, Urgency
 from etcdmeta.copies.lost_shards import LostShardSearch
 from etcdmeta.copies.merging import ShardMerger
+from etcdmeta.copies.pulling import Pulling
 from etcdmeta.copies.size_reporting import SizeReporting
 from etcdmeta.copies.start_count import StartCount
 from etcdmeta.copies.verifying import Verifying
@@ -47,16 +49,35 @@ class NodeJobs:
     async def run(self) -> None:
         """Runs the jobs until `stop`, or until the store is closed. Call this once."""
         node_id = self._context.node_id
+        self._attend(is_attended=True)
         try:
             with closing(self._context.threads):
                 await self._run_jobs()
         except StoreClosed:
             log.info("node %d stops copying shards, because the store was closed", node_id)
+        finally:
+            self._attend(is_attended=False)
         await self._wait_for_threads()
 
     def stop(self) -> None:
         """Makes `run` interrupt the jobs and return. Call this on its event loop."""
         self._stopped.set()
+
+    async def wait_for_start(self) -> None:
+        """Returns when the node has tried once to record its start, on its disk and in etcd."""
+        for job in self._jobs:
+            if isinstance(job, Pulling | StartCount | DoubtReporting):
+                await job.has_stepped.wait()
+
+    def prove_stop(self) -> None:
+        """See `StartCount.prove_stop`."""
+        for job in self._jobs:
+            if isinstance(job, StartCount):
+                job.prove_stop()
+
+    def _attend(self, *, is_attended: bool) -> None:
+        if self._context.doubt_keeper is not None:
+            self._context.doubt_keeper.attend(is_attended)
 
     async def _wait_for_threads(self) -> None:
         """Waits until the jobs' threads have ended. A cancelled step may still be committing in one of them."""
@@ -103,7 +124,12 @@ def _make_jobs(
     saving = None
     if context.grace_file is not None and 0 < unowned.grace < math.inf:
         saving = GraceSaving(context, unowned, context.grace_file)
-    jobs: list[NodeJob] = [Copier(context, requested, inventory, at_once)]
+    jobs: list[NodeJob] = []
+    reporting = None
+    if context.doubt_keeper is not None:
+        reporting = DoubtReporting(context, context.doubt_keeper)
+        jobs += [Pulling(context, context.doubt_keeper, reporting, at_once), reporting]
+    jobs.append(Copier(context, requested, inventory, at_once, reporting))
     jobs.append(FileDeletion(context, inventory, unowned, saving, look_every))
     if saving is not None:
         jobs.append(saving)
@@ -113,7 +139,7 @@ def _make_jobs(
         jobs.append(ShardMerger(context, inventory, at_once))
     if context.damage_gate is not None:
         jobs.append(Healing(context, context.damage_gate))
-        if context.gate_checks is not None or context.sharing is not None:  # The agent's stand-in may lack both.
+        if context.count_ended_writes is not None or context.sharing is not None:  # The agent's stand-in may lack both.
             jobs.append(StartCount(context, context.damage_gate))
         if context.sharing is not None:
             jobs.append(Verifying(context, context.sharing, verify_every))

@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+from etcdmeta.copies.copy_kinds import CopyRules, find_copy_rules
 from etcdmeta.copies.headway import Headway
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import InvalidInput
@@ -30,7 +31,7 @@ class CopySource(NamedTuple):
 class CopyJob:
     """One attempt to copy a shard to this node. Send ``ticket`` to the source, for `Gate.export`.
 
-    ``attempt`` is 0 in a merge after a restore. Then this node may be serving the shard.
+    ``attempt`` is 0 in a pull after a crash, and in a merge after a restore. Then this node may be serving the shard.
     """
 
     shard: Shard
@@ -41,6 +42,7 @@ class CopyJob:
     ticket: Ticket = _NO_TICKET
     _note_fraction: Callable[[float | None], None] | None = None
     _headway: Headway | None = None
+    _is_pull: bool = False
 
     def __repr__(self) -> str:
         return f"<CopyJob shard {self.shard.id} from node {self.source.node_id}, attempt {self.attempt}>"
@@ -79,6 +81,12 @@ def take_over_headway(job: CopyJob) -> Headway:
     headway = job._headway or Headway()  # noqa: SLF001 - the class is in this module
     headway.follows_reports = False
     return headway
+
+
+def find_job_rules(job: CopyJob, node_id: int) -> CopyRules:
+    """The rules for this copy to the node. This is not a method, because the methods of `CopyJob` are public."""
+    is_pull = job._is_pull  # noqa: SLF001 - the class is in this module
+    return find_copy_rules(job.shard.owner(node_id), job.attempt, is_pull=is_pull)
 
 
 class DropGate(Protocol):
@@ -132,8 +140,8 @@ class ShardTransfer(ABC):
     async def share(self, job: ShareJob) -> ShareResult:
         """Send the owners of a shard the valid rows that this node has and they lack. Writes continue meanwhile.
 
-        This method is optional, and needs a gate. With it, the node takes part in verification, hands over its files
-        before it deletes them, and notices an older image of its disk. The node may no longer own the shard.
+        This method is optional, and needs a gate. With it, the node takes part in verification, and hands over its
+        files before it deletes them. The node may no longer own the shard.
 
         Check all of the node's rows, also if there is no other owner. Raise an exception if an owner does not answer,
         or refuses. Its text is shown to operators, so it must not contain secrets.

@@ -17,7 +17,7 @@ from etcdmeta.store.listeners import Publication
 
 log = logging.getLogger(__name__)
 
-_STOP_TIMEOUT_SECONDS = 2.0
+STOP_TIMEOUT_SECONDS = 2.0
 
 
 class StartCount(NodeJob):
@@ -52,21 +52,28 @@ class StartCount(NodeJob):
             return Sleep(pace.turn)  # Nodes that have started together would otherwise always commit together.
         return Sleep(period)
 
-    async def close(self) -> None:
-        """Raises the count once more, so that a recent image is noticed, too. A `DatabaseNode` mends one by pushes."""
-        if self._context.gate_checks is not None and self._is_raise_due():
-            try:
-                await self._context.threads.run(self._count_at_stop)
-            except EtcdMetaError as error:
-                log.info("the count of starts is not raised at the stop: %s", error.message)
+    def prove_stop(self) -> None:
+        """Raises the count once more if the node has stored rows, so that each older image is noticed. Blocks.
 
-    def _count_at_stop(self) -> None:
+        Only then may the gate's file say that the node has stopped in order. Call this after the jobs and the writes.
+        """
+        keeper = self._context.doubt_keeper
+        try:
+            if keeper is not None and (not self._is_raise_due() or self._count_at_stop()):
+                keeper.prove_stop()
+        except EtcdMetaError as error:
+            log.info("the stop leaves no proof, so the next start pulls from other owners: %s", error.message)
+
+    def _count_at_stop(self) -> bool:
         """Raises the count with a short timeout, because the program is waiting to stop."""
         store = self._context.store
+        self._context.commits.require_fence()
         # Until the start is counted, the cache may be as old as an image of the disk, and a raise would hide that.
-        snapshot = store.latest() if self._is_start_counted else read_current(store, _STOP_TIMEOUT_SECONDS)
-        if not self._gate.has_missed_a_start(snapshot):
-            self._commit_raise(self._gate.count_start(snapshot), timeout=_STOP_TIMEOUT_SECONDS)
+        snapshot = store.latest() if self._is_start_counted else read_current(store, STOP_TIMEOUT_SECONDS)
+        if self._gate.has_missed_a_start(snapshot):
+            return False
+        self._commit_raise(self._gate.count_start(snapshot), timeout=STOP_TIMEOUT_SECONDS)
+        return True
 
     def _is_raise_due(self) -> bool:
         return self._uncommitted is not None or self._context.count_changes() != self._counted_changes

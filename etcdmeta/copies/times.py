@@ -51,7 +51,13 @@ class CopyTimes:
     """The longest of these pauses, so that the other node does not give up the connection."""
 
     raise_start_count: float = 300.0
-    """How often a node that stores rows raises its count of starts. Only an image of two such periods may pass."""
+    """How often a node that stores rows raises its count of starts, and any node renews its `Doubts.since`."""
+
+    clock_margin: float = 3600.0
+    """How much further back a node in doubt asks for writes, because clocks differ, and because a write takes time."""
+
+    answer_wait: float = 5.0
+    """How long a node in doubt waits for another one to say which shards it has written. Then it pulls them all."""
 
     file_search: float = 10.0
     """The least pause between two searches for files that have vanished, and in a `DatabaseNode` for other work."""

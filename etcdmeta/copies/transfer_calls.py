@@ -1,4 +1,4 @@
-"""Calls `ShardTransfer.copy`, for a copy or for a merge."""
+"""Calls `ShardTransfer.copy`, for a copy, a merge or a pull."""
 
 from __future__ import annotations
 
@@ -9,15 +9,24 @@ from typing import Any
 from etcdmeta.callbacks import await_callback
 from etcdmeta.copies.checked_transfer import CheckedTransfer
 from etcdmeta.copies.context import JobContext
-from etcdmeta.copies.copy_kinds import MERGE_ATTEMPT, find_copy_rules
+from etcdmeta.copies.copy_kinds import MERGE_ATTEMPT
 from etcdmeta.copies.copy_requests import RequestedCopy
 from etcdmeta.copies.copy_room import Claim, CopyRoom, Report
 from etcdmeta.copies.headway import Headway
 from etcdmeta.copies.pace import Pace
 from etcdmeta.copies.shard_transfer import CopyJob, CopySource
+from etcdmeta.model.doubts import find_report
+from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.files_after_restore_rules import MergeStep
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.replication.tickets import MERGE_TOKEN, make_destination
+from etcdmeta.replication.tickets import (
+    MERGE_TOKEN,
+    PULL_ANY_TOKEN,
+    PULL_TOKEN,
+    Ticket,
+    find_count_revision,
+    make_destination,
+)
 
 log = logging.getLogger(__name__)
 
@@ -56,11 +65,10 @@ async def copy_shard(
     A transfer that ignores the ticket is logged. Its copy counts, because a correct one can make an equal ticket.
     """
     source = _find_source(snapshot, copy.source)
-    ticket = make_destination(snapshot, copy.group, copy.shard, copy.source).ticket
+    ticket = _make_ticket(snapshot, copy.group, copy.shard, copy.source)
     report = _extend_report(context, copy.shard.id, report)
     job = _ObservedJob(copy.shard, copy.group, source, copy.attempt, report, ticket, note_fraction, headway)
-    await await_callback("copy", context.transfer.copy(job))
-    context.finished_copies += 1
+    await _call_transfer(context, job)
     source_node = context.store.latest().find_node(copy.source)
     both_have_gates = context.gate is not None and source_node is not None and source_node.uses_gate
     if both_have_gates and not job.has_read_ticket:
@@ -74,18 +82,45 @@ async def copy_shard(
 
 async def merge_shard(context: JobContext, step: MergeStep) -> None:
     """Adds the points of another node to a shard, without changing its owners. Raises whatever the transfer does."""
+    await _add_points(context, context.store.latest(), step.shard_id, step.source, MERGE_TOKEN, is_pull=False)
+
+
+async def pull_shard(context: JobContext, shard_id: int, source: int, *, ends_doubt: bool) -> None:
+    """Like `merge_shard`, for a copy in doubt. With ``ends_doubt``, it fails unless the source is beyond doubt."""
     snapshot = context.store.latest()
-    group, shard = snapshot.group_of_shard(step.shard_id), snapshot.shard(step.shard_id)
-    source = _find_source(snapshot, step.source)
-    ticket = make_destination(snapshot, group, shard, step.source).ticket._replace(token=MERGE_TOKEN)
+    token = PULL_TOKEN if ends_doubt else PULL_ANY_TOKEN
+    if ends_doubt and find_report(snapshot, source) is None:
+        # Its gate would wait for a pause in its writes. A plain export does not, unless it looks like a merge.
+        token = max(snapshot.shard(shard_id).last_attempt, MERGE_TOKEN + snapshot.is_held)
+    await _add_points(context, snapshot, shard_id, source, token, is_pull=True)
 
-    async def merge(report: Report) -> None:
-        job = CopyJob(shard, group, source, MERGE_ATTEMPT, _extend_report(context, shard.id, report), ticket)
-        await await_callback("copy", context.transfer.copy(job))
 
-    rules = find_copy_rules(shard.owner(context.node_id), MERGE_ATTEMPT)
-    await CopyRoom(context).run(Claim(shard.id, is_new=rules.adds_shard), merge, _no_report)
+async def _add_points(
+    context: JobContext, snapshot: Snapshot, shard_id: int, source_id: int, token: int, *, is_pull: bool
+) -> None:
+    group, shard = snapshot.group_of_shard(shard_id), snapshot.shard(shard_id)
+    source = _find_source(snapshot, source_id)
+    ticket = _make_ticket(snapshot, group, shard, source_id)._replace(token=token)
+
+    async def add(report: Report) -> None:
+        report = _extend_report(context, shard.id, report)
+        await _call_transfer(context, CopyJob(shard, group, source, MERGE_ATTEMPT, report, ticket, _is_pull=is_pull))
+
+    await CopyRoom(context).run(Claim(shard.id, is_new=False, may_be_empty=is_pull), add, _no_report)
+
+
+async def _call_transfer(context: JobContext, job: CopyJob) -> None:
+    """The points of a copy do not pass the gate, so this notes and counts them in its place."""
+    if context.doubt_keeper is not None:
+        await context.threads.run(context.doubt_keeper.note_write, job.shard.id)
+    await await_callback("copy", context.transfer.copy(job))
+    if context.doubt_keeper is not None:  # The copy may have outlasted the note.
+        await context.threads.run(context.doubt_keeper.note_write, job.shard.id)
     context.finished_copies += 1
+
+
+def _make_ticket(snapshot: Snapshot, group: ShardGroup, shard: Shard, source: int) -> Ticket:
+    return make_destination(snapshot, group, shard, source, find_count_revision(snapshot, source)).ticket
 
 
 def _find_source(snapshot: Snapshot, node_id: int) -> CopySource:
@@ -107,4 +142,4 @@ def _extend_report(context: JobContext, shard_id: int, report: Report) -> Report
 
 
 async def _no_report(_done: int | None, _total: int | None) -> None:
-    """A merge counts its steps, not their bytes."""
+    """Merges and pulls count their shards, not their bytes."""

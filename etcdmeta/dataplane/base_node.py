@@ -22,6 +22,7 @@ from etcdmeta.copies.context import JobContext, SearchedShards
 from etcdmeta.copies.copying import DEFAULT_MAX_COPIES, DROP_INTERVAL_SECONDS
 from etcdmeta.copies.node_jobs import NodeJobs
 from etcdmeta.copies.shard_transfer import ShardTransfer
+from etcdmeta.copies.start_count import STOP_TIMEOUT_SECONDS
 from etcdmeta.dataplane.loop_calls import LoopCalls, make_stopping_error
 from etcdmeta.dataplane.storage.calls import StorageCalls
 from etcdmeta.dataplane.storage.full_disk import FullDiskCheck
@@ -93,6 +94,7 @@ class BaseNode(Agent):
         self._parts = AsyncExitStack()
         """What has been started. It ends in the opposite order."""
         self._gate: Gate | None = None
+        self._node_jobs: NodeJobs | None = None
         self._full_disk = FullDiskCheck(folder, self)
         self._unwritable_disk = UnwritableDiskCheck(folder, self)
         self._reachability: Reachability | None = None
@@ -154,6 +156,7 @@ class BaseNode(Agent):
         self._disk_watch.check_room = self._look_at_disk
         storage = self._open_storage()
         self._parts.push_async_callback(self._close_storage, storage)
+        self._parts.push_async_callback(self._prove_stop)
         # The port comes first, so that a node which nobody could reach does not join the cluster.
         certificates = await self._open_port()
         await super()._start()
@@ -203,7 +206,7 @@ class BaseNode(Agent):
         self._run_in_background("probing new nodes", self._first_contact.run)
         self._run_in_background("probing the disk", partial(self._probe_disk, engine.storage_calls))
         self._run_in_background("watching the storage's writes", partial(self._watch_writes, engine.storage_calls))
-        self._start_jobs(gate, engine.transfer, engine.searched_shards)
+        await self._start_jobs(gate, engine.transfer, engine.searched_shards)
         calls = LoopCalls()
         serving = await engine.start_serving(calls)
         self._parts.push_async_callback(calls.close, self._times.drain)
@@ -214,11 +217,11 @@ class BaseNode(Agent):
         """Keeps work running until all that was started after it has ended."""
         self._parts.callback(self._keep_running(name, work).cancel)
 
-    def _start_jobs(self, gate: Gate, transfer: ShardTransfer, shards: SearchedShards | None) -> None:
+    async def _start_jobs(self, gate: Gate, transfer: ShardTransfer, shards: SearchedShards | None) -> None:
         context = JobContext(
             self.store, self.node_id, transfer, gate=gate, fence=self.fence, times=self._times, searched_shards=shards
         )
-        jobs = NodeJobs(
+        jobs = self._node_jobs = NodeJobs(
             context,
             at_once=DEFAULT_MAX_COPIES,
             grace=self._grace,
@@ -232,6 +235,9 @@ class BaseNode(Agent):
             await asyncio.wait([running], timeout=self._times.drain)
 
         self._parts.push_async_callback(stop_jobs)
+        if self.fence() is not None:  # Until etcd has this start, an image from before it passes for the present disk.
+            with suppress(TimeoutError):
+                await asyncio.wait_for(jobs.wait_for_start(), self._times.start_wait / 2)
 
     def _start_services(self) -> None:
         """With jobs, the elections begin only when the node can read and write."""
@@ -318,6 +324,11 @@ class BaseNode(Agent):
         finally:
             self._serving = None
             await super()._shut_down()
+
+    async def _prove_stop(self) -> None:
+        """The port has closed, so the node confirms no more writes."""
+        if self._node_jobs is not None:
+            await self._run_with_timeout("recording the stop", self._node_jobs.prove_stop, STOP_TIMEOUT_SECONDS)
 
     async def _close_storage(self, storage: Any) -> None:
         storage.close()

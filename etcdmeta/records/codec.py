@@ -59,7 +59,7 @@ from etcdmeta.model.shard_index import GroupPatterns
 from etcdmeta.model.size_page import SizePage
 from etcdmeta.model.size_record import SizeReport
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.starts_record import NodeStarts
+from etcdmeta.model.starts_record import DoubtReport, NodeStarts, Pulls
 from etcdmeta.model.states import NodeState, OwnerStatus
 from etcdmeta.model.tables import PolicyChildRow, Row, ShardOwners
 from etcdmeta.model.verification_record import FileCheck, Finding, Verification, VerificationAnswer, VerifiedSpan
@@ -252,6 +252,8 @@ _PARTS: dict[type[Message], type[FrozenModel]] = {
     pb.VerifiedSpan: VerifiedSpan,
     pb.Finding: Finding,
     pb.FileCheck: FileCheck,
+    pb.DoubtReport: DoubtReport,
+    pb.Pulls: Pulls,
     pb.StorageProblem: StorageProblem,
     pb.VerificationAnswer: VerificationAnswer,
 }

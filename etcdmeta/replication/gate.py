@@ -18,19 +18,20 @@ from etcdmeta.model.damage import DELETED_FOR_SIZE, has_other_intact_copy, may_c
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.start_counts import find_start_count
+from etcdmeta.model.start_counts import find_count_without_push, find_start_count
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication.admission import Admission, DiskChecks, Step
 from etcdmeta.replication.drop_confirmation import NO_SHARD, DropConfirmation
 from etcdmeta.replication.expired_shards import ExpiredShards
 from etcdmeta.replication.gate_checks import GateChecks, require_shard_exists
 from etcdmeta.replication.gate_damage import Damage, KnownDamage, make_refusal
+from etcdmeta.replication.gate_doubts import GateDoubts
 from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.gate_note import GateNote
 from etcdmeta.replication.gate_start import ShardFiles, load_floor, read_current
 from etcdmeta.replication.missing_disk import MissingDiskCheck
 from etcdmeta.replication.stored_shards import StoredShards
-from etcdmeta.replication.tickets import MERGE_TOKEN, Ticket, require_trusted
+from etcdmeta.replication.tickets import MERGE_TOKEN, PULL_ANY_TOKEN, PULL_TOKEN, Ticket, require_trusted
 from etcdmeta.seconds import check_optional_seconds
 from etcdmeta.store import MetaStore
 from etcdmeta.threads import Threads
@@ -43,6 +44,8 @@ OLD_DISK = "the disk is an older image of the node's disk"
 _MAX_WAITING_THREADS = 32
 _OWN_WORK_SECONDS = 5.0
 """How long `Gate.close` waits for the gate's own work on the disk, which may hang."""
+_DOUBT_WAIT_SECONDS = 2.0
+"""How long a read waits for the end of a doubt if no other owner can answer it."""
 
 
 class _Use(Enum):
@@ -75,6 +78,9 @@ class Gate:
     - ``"lost"``: the node copies its shards again. Those that no other owner serves become unavailable. This is refused
       while the gate's file is intact, so that a forgotten option does not give up the shards at each start.
     - ``"intact"``: only the gate's file was lost.
+
+    After a crash, its copies are in doubt: it refuses their reads and exports until `Copying` has pulled from the other
+    owners. If no `Copying` runs for 30 s, it serves them all the same.
 
     On a full disk the gate overwrites its file in place, so exports and deletions still work. A file system that copies
     on write, such as Btrfs or ZFS, may refuse that, too. Then they raise `ConfigurationInvalid` until it has room.
@@ -120,6 +126,7 @@ class Gate:
         self._is_closed = False
         self._is_file_failing = False
         self._note = GateNote(self._file.found_note, self._write_note)
+        self._doubts = GateDoubts(store, node_id, self._file, self._write_times)
         self._drops = DropConfirmation(store, node_id, self._raise_floor_to_present)
 
     def close(self) -> None:
@@ -254,7 +261,7 @@ class Gate:
         counted = self._file.starts
         if counted is None:
             # An earlier release has written the file, perhaps after a count. But none counts without a push.
-            return snapshot.node_starts(self.node_id) is not None
+            return find_count_without_push(snapshot, self.node_id) > 0
         return counted < find_start_count(snapshot, self.node_id)
 
     def count_start(self, snapshot: Snapshot) -> int:
@@ -280,7 +287,10 @@ class Gate:
         return self._admission(use, Ticket(cluster.cluster_id, cluster.epoch, self.node_id, shard_id, 0, 0))
 
     def _admission(self, use: _Use, given: Ticket | str) -> Admission:
-        ticket = given if isinstance(given, Ticket) else Ticket.parse(given)
+        # Each request has a ticket object of its own, by which a pull tells the earlier writes from later ones.
+        ticket = Ticket._make(given) if isinstance(given, Ticket) else Ticket.parse(given)
+        if use is _Use.READ and _is_pull(ticket):
+            use = _Use.EXPORT
         return Admission(
             ticket.shard_id,
             partial(self._steps_to_enter, use, ticket),
@@ -296,8 +306,11 @@ class Gate:
 
     def _steps_to_enter(self, use: _Use, ticket: Ticket) -> Iterator[Step]:
         """Yields what must happen first, and ends when the request has entered. Never blocks."""
-        needed_floor = None
+        if use is _Use.EXPORT and _is_pull(ticket):
+            yield partial(self._wait_for_running_writes, ticket.shard_id)
+        needed_floor = 1 if _is_pull(ticket) else None  # A pull relies on no token, and so on no floor.
         has_tried_floor = False
+        arrived_at = clock.monotonic()
         while True:
             with self._left:
                 snapshot = self._store.latest()
@@ -305,6 +318,8 @@ class Gate:
                 if step is None:
                     _check_owner(snapshot, use, ticket)
                     self._check_damage(snapshot, use, ticket)
+                    step = self._check_doubt(snapshot, use, ticket, arrived_at)
+                if step is None:
                     if use in _EXCLUSIVE and (removal := self._removals.pop(ticket.shard_id, None)) is not None:
                         removal.set()  # before the wait, or the pages of several streams could overlap for ever
                     needed_floor = needed_floor or snapshot.generation
@@ -322,9 +337,30 @@ class Gate:
                         return
             yield step
 
+    def _check_doubt(self, snapshot: Snapshot, use: _Use, ticket: Ticket, arrived_at: float) -> Step | None:
+        """Returns what must happen first. Raises `ShardUnavailable` if the copy is in doubt."""
+        doubts, shard_id = self._doubts, ticket.shard_id
+        if use is _Use.WRITE:
+            return None if doubts.is_noted(shard_id) else lambda _timeout: doubts.note_write(shard_id)
+        if use in _EXCLUSIVE or _is_merge(snapshot, use, ticket):
+            return None
+        changes = doubts.doubts.changes
+        refusal = doubts.find_refusal(snapshot, ticket, is_export=use is _Use.EXPORT)
+        if refusal is None:
+            return None
+        if doubts.is_unattended():
+            return doubts.waive
+        seconds = min(_DOUBT_WAIT_SECONDS, self._store.internal.choose_timeout(self._timeout) / 2)
+        seconds -= clock.monotonic() - arrived_at
+        if use is _Use.READ and seconds > 0 and doubts.is_worth_waiting(snapshot, shard_id):
+            return lambda _timeout: doubts.doubts.wait_for_change(changes, seconds)
+        raise refusal
+
     def _leave(self, use: _Use, ticket: Ticket, has_succeeded: bool) -> None:
         if has_succeeded and use in _EXCLUSIVE:
             self._damage.remove(ticket.shard_id)
+        if has_succeeded and use is _Use.DROP:
+            self._doubts.forget(ticket.shard_id)
         try:
             if has_succeeded:  # This comes first, because a salvage that waits for this request ends the damage.
                 self._check_late_damage(use, ticket)
@@ -344,9 +380,11 @@ class Gate:
     def _release(self, use: _Use, ticket: Ticket) -> None:
         with self._left:
             inside = self._inside[ticket.shard_id]
-            inside.remove((use, ticket))
             if use is _Use.WRITE:
+                del inside[next(place for place, (_, other) in enumerate(inside) if other is ticket)]
                 self._ended_writes += 1
+            else:
+                inside.remove((use, ticket))
             if not inside:
                 del self._inside[ticket.shard_id]
             self._release_file_if_done()
@@ -494,6 +532,11 @@ class Gate:
             self._file.note = note
             self._file.write(self._floor)
 
+    def _write_times(self, **changes: int | None) -> None:
+        with self._floor_lock:
+            self._check_open()
+            self._file.write(self._floor, times=self._file.times._replace(**changes))
+
     def _check_open(self) -> None:
         if self._is_closed:
             raise StoreClosed(f"the gate of node {self.node_id} is closed")
@@ -504,13 +547,30 @@ class Gate:
         """A deletion or salvage excludes everything. An export waits for the writes that may not go to its target."""
         for other_use, other in self._inside.get(ticket.shard_id, ()):
             is_older_write = other_use is _Use.WRITE and (other.epoch != ticket.epoch or other.token < ticket.token)
-            if use in _EXCLUSIVE or other_use in _EXCLUSIVE or (use is _Use.EXPORT and is_older_write):
+            must_see_write = use is _Use.EXPORT and is_older_write and not _is_pull(ticket)
+            if use in _EXCLUSIVE or other_use in _EXCLUSIVE or must_see_write:
                 return True
         return False
 
     def _wait_for_others(self, use: _Use, ticket: Ticket, timeout: float) -> None:
         with self._left:
             self._left.wait_for(lambda: not self._must_wait(use, ticket), timeout)
+
+    def _wait_for_running_writes(self, shard_id: int, timeout: float) -> None:
+        """For a pull. Its node may have confirmed these writes before its crash, and gets all later ones."""
+
+        def list_writes() -> list[Ticket]:
+            return [ticket for use, ticket in self._inside.get(shard_id, ()) if use is _Use.WRITE]
+
+        with self._left:
+            running = {id(ticket): ticket for ticket in list_writes()}
+            if not self._left.wait_for(lambda: running.keys().isdisjoint(map(id, list_writes())), timeout):
+                raise WaitTimedOut(f"shard {shard_id} is busy", value=shard_id, remedy="try again")
+
+
+def find_gate_doubts(gate: object) -> GateDoubts | None:
+    """Returns None for a stand-in. As an attribute, they would be a public name."""
+    return gate._doubts if isinstance(gate, Gate) else None  # noqa: SLF001 - the class is in this module
 
 
 def find_note(gate: Gate) -> GateNote:
@@ -543,6 +603,8 @@ def _check_owner(snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:
         return  # a merge takes whatever the node has, and makes nobody an owner
     elif found is None or owner is None:
         raise _stale(ticket, f"{node} does not own shard {shard_id}")
+    elif use is _Use.EXPORT and ticket.token == PULL_ANY_TOKEN and owner.has_fallen_behind and not owner.damage:
+        return  # The mark may be for a write of the very node that has lost the earlier ones.
     elif not (owner.in_write_set if use is _Use.WRITE else owner.serves):
         raise _stale(ticket, f"{node} does not serve shard {shard_id}: its status is {owner.status}")
     elif use is _Use.WRITE and ticket.token < found[1].last_attempt:
@@ -557,6 +619,10 @@ def _find_recorded_damage(shard: Shard, node_id: int) -> Damage | None:
 
 def _is_merge(snapshot: Snapshot, use: _Use, ticket: Ticket) -> bool:
     return use is _Use.EXPORT and ticket.token == MERGE_TOKEN and snapshot.is_held
+
+
+def _is_pull(ticket: Ticket) -> bool:
+    return ticket.token in (PULL_TOKEN, PULL_ANY_TOKEN)
 
 
 def _is_source_of_copy(snapshot: Snapshot, ticket: Ticket) -> bool:

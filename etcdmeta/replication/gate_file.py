@@ -46,6 +46,17 @@ class Floor(NamedTuple):
     generation: int
 
 
+class GateTimes(NamedTuple):
+    """The times in a gate's file, each None if it is absent. 0.7.0 removes both when it writes the file.
+
+    - ``doubt_from``: see `Doubts.since`. An orderly stop removes it.
+    - ``noted_from``: the `WriteNotes` are complete from this time on.
+    """
+
+    doubt_from: int | None = None
+    noted_from: int | None = None
+
+
 class GateFile:
     """Stores a floor. Only one process can have the file open, because a gate must see all writes of its node.
 
@@ -53,12 +64,14 @@ class GateFile:
     file without counting.
 
     So is ``note``, the text of a `GateNote`. ``found_note`` is the one that was read, which a write does not repeat.
+    So are ``times``.
     """
 
     def __init__(self, path: Path) -> None:
         """Raises `NodeAlreadyRunning`, `ConfigurationInvalid`."""
         self.path = path
         self.starts: int | None = None
+        self.times = GateTimes()
         self.note = self.found_note = ""
         self._absolute_folder = path.parent.absolute()
         self._lock_path = path.with_name(f"{path.name}.lock")
@@ -119,22 +132,23 @@ class GateFile:
                 return None
             floor = Floor(*(int(fields[name]) for name in Floor._fields))
             self.starts = int(fields["starts"]) if "starts" in fields else None
+            self.times = GateTimes(**{name: int(fields[name]) for name in GateTimes._fields if name in fields})
             self.found_note = str(fields.get("note", ""))
         except (ValueError, TypeError, KeyError):
             return None
         return floor
 
-    def write(self, floor: Floor, starts: int | None = None) -> None:
-        """Returns when the floor survives a power failure. ``starts``: a new number. Raises `ConfigurationInvalid`."""
-        starts = self.starts if starts is None else starts
-        counted = {} if starts is None else {"starts": starts}
+    def write(self, floor: Floor, starts: int | None = None, times: GateTimes | None = None) -> None:
+        """Returns when the floor survives a power failure, with any new values. Raises `ConfigurationInvalid`."""
+        starts, times = self.starts if starts is None else starts, times or self.times
+        counted = {name: value for name, value in {"starts": starts, **times._asdict()}.items() if value is not None}
         noted = {"note": self.note} if self.note else {}
         try:
             self._require_same_disk()
             self._store({"format": GATE_FILE_FORMAT, **floor._asdict(), **counted, **noted})
         except OSError as error:
             raise self._unusable(error) from None
-        self.starts = starts
+        self.starts, self.times = starts, times
 
     def find_disk_problem(self) -> str:
         """See `Gate.find_disk_problem`. While the lock file is open, no other file can have its device and inode."""

@@ -20,7 +20,7 @@ from etcdmeta.errors import (
 )
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import find_start_count
-from etcdmeta.replication.gate_file import Floor, GateFile
+from etcdmeta.replication.gate_file import Floor, GateFile, GateTimes
 from etcdmeta.replication.marks import commit_marks
 from etcdmeta.replication.tickets import require_trusted
 from etcdmeta.store import MetaStore
@@ -48,7 +48,10 @@ def load_floor(store: MetaStore, node_id: int, file: GateFile, shard_files: Shar
         return floor
     floor = create_floor(store, node_id, str(file.path), shard_files, is_damaged=file.path.exists())
     # The node or an operator has just answered for the shards, so the new file must not look like an older image.
-    file.write(floor, find_start_count(store.latest(), node_id))
+    snapshot = store.latest()
+    has_points = any(owner.serves for _, _, owner in snapshot.shards_of(node_id))
+    times = GateTimes(noted_from=store.internal.clock.now() if has_points else 0)
+    file.write(floor, find_start_count(snapshot, node_id), times)
     announce_gate(store, node_id)
     return floor
 

@@ -13,12 +13,20 @@ from typing import Final, NamedTuple
 from etcdmeta.commands.base import require_readable_range
 from etcdmeta.errors import InvalidTime, ShardUnavailable, Unavailable, WaitTimedOut
 from etcdmeta.model.capabilities import ReadOrder
+from etcdmeta.model.doubts import find_report, must_pull_first
 from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.routing import AnySeries, to_series_hashes
 from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.starts_record import DoubtReport
 from etcdmeta.model.times import MIN_TIME, YEAR_1971, AnyTime, format_time, guess_other_unit, to_time
 from etcdmeta.records import keys
-from etcdmeta.replication.tickets import Destination, find_count_revision, make_destination, require_trusted
+from etcdmeta.replication.tickets import (
+    Destination,
+    find_count_revision,
+    find_return_revision,
+    make_destination,
+    require_trusted,
+)
 
 MAX_REMEMBERED_SHARDS: Final = 10_000
 """For each router. With three owners each, they and their decoded groups need about 55 MB."""
@@ -28,7 +36,7 @@ _MAX_PERMUTED_OWNERS: Final = 3
 class ShardRead(NamedTuple):
     """A shard to read. Each of the ``owners`` has all its points: ask them in this order until one answers.
 
-    Those whose nodes cannot serve reads now come last. Damaged ones follow only if no intact owner is live.
+    Those that cannot serve reads now come last. Damaged ones follow only if no intact owner is live.
     """
 
     group: ShardGroup
@@ -51,6 +59,8 @@ class _NodeFacts(NamedTuple):
     is_up: bool
     rank: _Rank
     demanded_revision: int
+    return_revision: int
+    doubts: DoubtReport | None
 
 
 class _Basis(NamedTuple):
@@ -182,7 +192,11 @@ def _describe_node(snapshot: Snapshot, local_node: int | None, consistent: bool,
     order = capabilities.read_order if is_remote else capabilities.own_read_order
     rank = _Rank(is_damaged=False, order=order, is_remote=is_remote)
     demanded_revision = find_count_revision(snapshot, node_id) if consistent else 0
-    return _NodeFacts("" if node is None else node.host, capabilities.is_up, rank, demanded_revision)
+    return_revision = find_return_revision(snapshot, node_id) if consistent else 0
+    report = find_report(snapshot, node_id)
+    doubts = report if report is not None and report.has_doubts else None
+    host = "" if node is None else node.host
+    return _NodeFacts(host, capabilities.is_up, rank, demanded_revision, return_revision, doubts)
 
 
 def _find_choices(
@@ -201,7 +215,11 @@ def _find_choices(
     for owner in owners:
         facts = facts_of(owner.node_id)
         rank = facts.rank._replace(is_damaged=True) if owner.damage else facts.rank
-        by_rank[rank].append(make_destination(snapshot, group, shard, owner.node_id, facts.demanded_revision))
+        if facts.doubts is not None and must_pull_first(snapshot, shard, owner):
+            rank = rank._replace(order=ReadOrder.LAST)  # Its report may be behind, so it is still worth a try.
+        returns = (facts_of(other.node_id).return_revision for other in shard.owners if other is not owner)
+        demanded_revision = max(facts.demanded_revision, *returns, 0)
+        by_rank[rank].append(make_destination(snapshot, group, shard, owner.node_id, demanded_revision))
     orders: list[tuple[Destination, ...]] = [()]
     for rank in sorted(by_rank):
         orders = [better + equals for better in orders for equals in _fair_orders(by_rank[rank])]

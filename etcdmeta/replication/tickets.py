@@ -22,6 +22,11 @@ from etcdmeta.model.snapshot import Snapshot
 MERGE_TOKEN = 0
 """In the ticket of an export for a merge after a restore. Other exports belong to copies, which count from 1."""
 
+PULL_TOKEN = 2**63 - 1
+"""In the ticket of an export for a copy in doubt. The gate refuses it unless its own copy is beyond doubt."""
+PULL_ANY_TOKEN = 2**63 - 2
+"""The same for any undamaged copy that has served. Both tokens are above those of all writes."""
+
 _TICKET = re.compile(r"[0-9]{1,20}(?:\.[0-9]{1,20}){5}")
 _REFUSALS = {kind.reason: kind for kind in (StaleRoute, PointsRefused, ClusterRestored, NodeBusy)}
 
@@ -89,6 +94,15 @@ def find_count_revision(snapshot: Snapshot, node_id: int) -> int:
     """
     rows = (table.get(node_id, (b"", 0, 0)) for table in (snapshot.tables.verifications, snapshot.tables.starts))
     return max(mod_revision for _value, mod_revision, _create_revision in rows)
+
+
+def find_return_revision(snapshot: Snapshot, node_id: int) -> int:
+    """The revision at which the node has become live. A consistent read demands it of the other owners' gates.
+
+    One of them may be in doubt, and serve only because its cache shows this node as down.
+    """
+    _value, _mod_revision, create_revision = snapshot.tables.liveness.get(node_id, (b"", 0, 0))
+    return create_revision
 
 
 def require_trusted(snapshot: Snapshot) -> ClusterRecord:

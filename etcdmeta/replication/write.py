@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Generic
 
 from etcdmeta import clock, errors
@@ -19,6 +19,7 @@ from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.auto_replicas import find_max_replicas
 from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.catch_up import FAR_BEHIND, NO_ANSWER, STORES_NOTHING
+from etcdmeta.model.doubts import find_report
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.routing import AnySeries, MissingGroup, Route
 from etcdmeta.model.snapshot import PolicyView, Snapshot
@@ -81,7 +82,7 @@ class Write(Generic[P]):
         self._find_route = route
         self._parts = [Part(list(points))]
         self._total = len(self._parts[0].points)
-        self._snapshot = store.latest()
+        self._snapshot = self._before_sends = store.latest()
         self._sends: list[Send[P]] = []
         """Those that are not abandoned."""
         self._marks: defaultdict[tuple[int, str], dict[Mark, Part[P]]] = defaultdict(dict)
@@ -226,8 +227,26 @@ class Write(Generic[P]):
     def end_round(self) -> bool:
         """Acknowledge the points that all owners have stored. Returns whether another round must follow."""
         self._marks.clear()
-        self._parts = [part for part in self._parts if part.is_final or not self._settle(part)]
+        repeated = self._forget_doubted_sends()
+        self._parts = [part for part in self._parts if part.is_final or part in repeated or not self._settle(part)]
         return bool(self._open_parts()) and clock.monotonic() < self.deadline
+
+    def _forget_doubted_sends(self) -> set[Part[P]]:
+        """Returns the parts that must be sent again to an owner that has crashed during the write.
+
+        It may have lost the points with its disk, and have pulled from the other owners before they had them.
+        """
+        before, repeated = self._before_sends, set[Part[P]]()
+        with suppress(EtcdMetaError):  # The points of a closed store may be stored all the same.
+            self._before_sends = self._store.latest()
+        if self._before_sends.tables.starts is not before.tables.starts:
+            for part in self._open_parts():
+                for node_id in list(part.sends):
+                    report = find_report(self._before_sends, node_id)
+                    if report is not None and report.asked_revision >= before.revision:
+                        del part.sends[node_id]
+                        repeated.add(part)
+        return repeated
 
     def _settle(self, part: Part[P]) -> bool:
         """Whether the points are acknowledged. If not, notes the cause and the marks."""

@@ -6,9 +6,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from functools import partial
 
-from etcdmeta.copies.copy_kinds import find_copy_rules
 from etcdmeta.copies.headway import Headway
-from etcdmeta.copies.shard_transfer import CopyJob, ShardTransfer, take_over_headway
+from etcdmeta.copies.shard_transfer import CopyJob, ShardTransfer, find_job_rules, take_over_headway
 from etcdmeta.dataplane.storage.hangs import LONG_CALL_SECONDS, Call
 from etcdmeta.dataplane.storage.merges import make_merge_call
 from etcdmeta.dataplane.storage.sizes import LocalSizes
@@ -91,7 +90,7 @@ class _Reports:
     """
 
     def __init__(self, store: MetaStore, sizes: LocalSizes, job: CopyJob, node_id: int) -> None:
-        self._has_most = find_copy_rules(job.shard.owner(node_id), job.attempt).has_most
+        self._has_most = find_job_rules(job, node_id).has_most
         self._store = store
         self._sizes = sizes
         self._job = job

@@ -40,7 +40,7 @@ from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.names import text_from_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanKind, PlanLimits, PlanState
 from etcdmeta.model.size_record import SizeReport
-from etcdmeta.model.starts_record import NodeStarts
+from etcdmeta.model.starts_record import DoubtReport, NodeStarts, Pulls
 from etcdmeta.model.states import NodeState, OwnerStatus, Privilege, SubscriptionMode
 from etcdmeta.model.verification_record import FileCheck, Finding, Verification, VerificationAnswer, VerifiedSpan
 
@@ -261,7 +261,21 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         shards=st.lists(ids, max_size=3).map(tuple),
         sizes=st.lists(ids, max_size=3).map(tuple),
     ),
-    NodeStarts: st.builds(NodeStarts, node_id=ids, count=ids),
+    NodeStarts: st.builds(
+        NodeStarts,
+        node_id=ids,
+        count=ids,
+        doubts=_optional(
+            st.builds(
+                DoubtReport,
+                has_all_shards=st.booleans(),
+                shards=st.lists(ids, max_size=3).map(tuple),
+                pulls=st.lists(st.builds(Pulls, node_id=ids, shards=st.tuples(ids)), max_size=1).map(tuple),
+                asked_since=times,
+                written_shards=st.lists(ids, max_size=3).map(tuple),
+            )
+        ),
+    ),
     Drop: st.builds(
         Drop,
         id=ids,

@@ -8,7 +8,7 @@ from etcdmeta.copies.times import CopyTimes
 from etcdmeta.model.durations import HOUR
 from etcdmeta.model.entities import Liveness, NodeProblem
 from etcdmeta.records import keys
-from etcdmeta.records.codec import encode_record
+from etcdmeta.records.codec import SCHEMA_VERSION, encode_record
 from etcdmeta.records.transaction import Delete, Put
 from etcdmeta.store.operations import Clock
 from tests.rigs.parts_node import Node
@@ -119,7 +119,7 @@ class PartsRig:
             liveness = Liveness(
                 node_id=node_id, instance=1, since=1, host=f"n{node_id}:1", agent_address=f"a{node_id}:1"
             )
-            liveness = liveness.model_copy(update={"problems": problems})
+            liveness = liveness.model_copy(update={"problems": problems, "schema_version": SCHEMA_VERSION})
             self._change_liveness(node_id, Put(keys.liveness(node_id), encode_record(liveness)))
             self.store.wait_for(lambda now, wanted=liveness: now.liveness(wanted.node_id).problems == problems, TIMEOUT)
 

@@ -16,6 +16,7 @@ from etcdmeta.commands.damage import (
     ReportHealingProblem,
 )
 from etcdmeta.commands.deletion import BeginDeletion
+from etcdmeta.commands.doubts import ReportDoubts
 from etcdmeta.commands.drops import ConfirmDrops
 from etcdmeta.commands.file_check import AnswerFileCheck, RequestFileCheck
 from etcdmeta.commands.hold import ReportFiles, ReportMerge
@@ -138,6 +139,10 @@ def _verify_shards(store):
     store.execute(AnswerFileCheck(node_id=1, request=1, problem="the disk is not mounted"))
     store.execute(RaiseStartCount(node_id=1, count=4))
     store.execute(CountWithoutPush(node_id=2, count=5))
+    question = {"asked_revision": 7, "asked_since": NOW, "asked_node_ids": (1,)}
+    answer = {"answered_revision": 8, "written_since": NOW, "written_shards": (1,)}
+    doubts = {"has_all_shards": True, "shards": (1,), "pulls": ((1, (1,)),), "problem": "no answer"}
+    store.execute(ReportDoubts(node_id=2, epoch=1, **doubts, **question, **answer))
     store.execute(RequestVerification(node_id=1, shard_ids=(1, 2)))
     difference, problem = (1, NOW, 2, 900, 0, ""), (2, NOW, 2, 0, 5, "rows without a checksum differ")
     counts = {"done": 2, "compared_rows": 5000, "sent_rows": 900}

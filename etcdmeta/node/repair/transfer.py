@@ -1,13 +1,13 @@
-"""`RowTransfer`: copies what a node lacks of a shard, for moves, to catch up, and to merge after a restore."""
+"""`RowTransfer`: copies what a node lacks of a shard, for moves, to catch up, to pull, and to merge after a restore."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import aclosing, suppress
 
-from etcdmeta.copies.copy_kinds import CopyRules, find_copy_rules
+from etcdmeta.copies.copy_kinds import CopyRules
 from etcdmeta.copies.copying import CopyJob, ShardTransfer
-from etcdmeta.copies.shard_transfer import take_over_headway
+from etcdmeta.copies.shard_transfer import find_job_rules, take_over_headway
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.dataplane.wire.source_errors import blaming_source, is_link_failure
@@ -98,7 +98,7 @@ class RowTransfer(ShardTransfer):
 
     async def _copy_all(self, job: CopyJob) -> None:
         """Fetches what this node lacks. It asks for tombstones only if the source has shown that it knows them."""
-        rules = find_copy_rules(job.shard.owner(self._node_id), job.attempt)
+        rules = find_job_rules(job, self._node_id)
         reports = CopyReports(self._store, self._shards, job, rules)
         resumption = self._resumptions.begin_try(job)
         files = FileFetch(self._shards, self._peers, job, rules, self._times, reports, resumption)

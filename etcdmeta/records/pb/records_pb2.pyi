@@ -284,10 +284,46 @@ class VerificationAnswer(_message.Message):
     def __init__(self, request: _Optional[int] = ..., done: _Optional[int] = ..., total: _Optional[int] = ..., compared_rows: _Optional[int] = ..., sent_rows: _Optional[int] = ..., is_finished: _Optional[bool] = ..., failed_shards: _Optional[_Iterable[int]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ...) -> None: ...
 
 class NodeStarts(_message.Message):
-    __slots__ = ("count",)
+    __slots__ = ("count", "doubts")
     COUNT_FIELD_NUMBER: _ClassVar[int]
+    DOUBTS_FIELD_NUMBER: _ClassVar[int]
     count: int
-    def __init__(self, count: _Optional[int] = ...) -> None: ...
+    doubts: DoubtReport
+    def __init__(self, count: _Optional[int] = ..., doubts: _Optional[_Union[DoubtReport, _Mapping]] = ...) -> None: ...
+
+class DoubtReport(_message.Message):
+    __slots__ = ("epoch", "has_all_shards", "shards", "pulls", "asked_revision", "asked_since", "asked_node_ids", "answered_revision", "written_since", "written_shards", "problem")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    HAS_ALL_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    PULLS_FIELD_NUMBER: _ClassVar[int]
+    ASKED_REVISION_FIELD_NUMBER: _ClassVar[int]
+    ASKED_SINCE_FIELD_NUMBER: _ClassVar[int]
+    ASKED_NODE_IDS_FIELD_NUMBER: _ClassVar[int]
+    ANSWERED_REVISION_FIELD_NUMBER: _ClassVar[int]
+    WRITTEN_SINCE_FIELD_NUMBER: _ClassVar[int]
+    WRITTEN_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    has_all_shards: bool
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    pulls: _containers.RepeatedCompositeFieldContainer[Pulls]
+    asked_revision: int
+    asked_since: int
+    asked_node_ids: _containers.RepeatedScalarFieldContainer[int]
+    answered_revision: int
+    written_since: int
+    written_shards: _containers.RepeatedScalarFieldContainer[int]
+    problem: str
+    def __init__(self, epoch: _Optional[int] = ..., has_all_shards: _Optional[bool] = ..., shards: _Optional[_Iterable[int]] = ..., pulls: _Optional[_Iterable[_Union[Pulls, _Mapping]]] = ..., asked_revision: _Optional[int] = ..., asked_since: _Optional[int] = ..., asked_node_ids: _Optional[_Iterable[int]] = ..., answered_revision: _Optional[int] = ..., written_since: _Optional[int] = ..., written_shards: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ...) -> None: ...
+
+class Pulls(_message.Message):
+    __slots__ = ("node_id", "shards")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, node_id: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Drop(_message.Message):
     __slots__ = ("database", "policy", "was_default", "owners")

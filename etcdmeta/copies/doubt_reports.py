@@ -1,0 +1,147 @@
+"""Tells the cluster which copies of a node are in doubt, and answers the questions of other nodes about theirs."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Collection
+from typing import Any
+
+from etcdmeta.commands.doubts import ReportDoubts
+from etcdmeta.copies.context import DoubtKeeper, JobContext
+from etcdmeta.copies.job import NodeJob, Sleep, Urgency
+from etcdmeta.model.doubts import find_report, list_partners, list_reports
+from etcdmeta.model.durations import SECOND
+from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.starts_record import MAX_DOUBT_IDS, MAX_WRITTEN_SHARDS, DoubtReport
+from etcdmeta.model.times import MAX_TIME
+from etcdmeta.store.listeners import Publication
+
+log = logging.getLogger(__name__)
+
+_NODES_PER_REST = 100
+_SHARDS_PER_REST = 5_000
+"""Each report reaches every cache, so the rests grow with the cluster and with the report."""
+_SHOWN_FIELDS = ("has_all_shards", "shards", "pulls", "asked_node_ids", "problem")
+
+
+class DoubtReporting(NodeJob):
+    """Keeps the node's `DoubtReport` current. A node without doubts, which nobody asks, reports only once in its life.
+
+    ``question`` is what the node asks of its partners. It is None until the node has read current metadata.
+    """
+
+    NAME = "reporting the doubts of the node"
+
+    def __init__(self, context: JobContext, keeper: DoubtKeeper) -> None:
+        super().__init__(context)
+        self.doubts = keeper.doubts
+        self.question: DoubtReport | None = None if self.doubts else DoubtReport()
+        self._keeper = keeper
+        self._turn = asyncio.Lock()
+        """Otherwise an older report could replace a newer one."""
+        self._seen: tuple[object, object] = (None, None)
+
+    def notice(self, publication: Publication) -> Urgency:
+        tables, (starts, cluster) = publication.snapshot.tables, self._seen
+        self._seen = (tables.starts, tables.cluster)
+        if tables.starts is not starts or tables.cluster is not cluster:
+            return Urgency.SOON
+        return Urgency.USUAL if self.doubts else Urgency.NONE
+
+    async def step(self) -> Sleep:
+        context = self._context
+        if not await self.report():
+            return Sleep(context.times.check)
+        size = len(context.store.latest().tables.nodes) // _NODES_PER_REST
+        size += len(self.doubts.list_copies()) // _SHARDS_PER_REST
+        return Sleep(rest=context.times.check * (1 + size))
+
+    async def report(self) -> bool:
+        """Returns False if the node cannot report yet. Raises the errors of the store."""
+        async with self._turn:
+            return await self._context.threads.run(self._report)
+
+    def _report(self) -> bool:
+        context, question = self._context, self.question
+        snapshot = context.store.latest()
+        if snapshot.cluster is None or snapshot.has_unaccepted_restore:
+            return False
+        if question is None or (self.doubts and question.asked_revision and question.epoch != snapshot.cluster.epoch):
+            snapshot = context.read_as_member()
+            self._ask(snapshot)
+        if context.damage_gate is not None and context.damage_gate.has_missed_a_start(snapshot):
+            return False  # Until it has marked itself, the metadata calls its copies intact.
+        if (command := self._find_news(snapshot)) is not None:
+            (outcome,) = context.commits.execute(command)
+            snapshot_revision = outcome.revision
+        else:
+            snapshot_revision = snapshot.revision
+        if self.doubts.reported_at is None:
+            self.doubts.reported_at = snapshot_revision
+        return True
+
+    def _ask(self, current: Snapshot) -> None:
+        if self.doubts.has_all_shards:
+            owned = current.shards_of(self._context.node_id)
+            self.doubts.list_shards({shard.id: group.mod_revision for group, shard, _ in owned})
+        since = self.doubts.since - int(self._context.times.clock_margin * SECOND)
+        self.question = DoubtReport(epoch=current.position.epoch, asked_revision=current.revision, asked_since=since)
+
+    def _find_news(self, snapshot: Snapshot) -> ReportDoubts | None:
+        """The doubts are read before the notes, because a pull notes its shard before it ends a doubt."""
+        node_id, epoch = self._context.node_id, snapshot.position.epoch
+        command = ReportDoubts(node_id=node_id, epoch=epoch, **self._describe_doubts(snapshot))
+        report, stored = command.make_report(), find_report(snapshot, node_id)
+        asking = (each for _, each in list_reports(snapshot) if node_id in each.asked_node_ids and each.epoch == epoch)
+        questions = list(asking)
+        if stored is not None and _shows_same(stored, report) and all(_has_replied(stored, q) for q in questions):
+            return None
+        return command.model_copy(update=self._answer(snapshot, questions))
+
+    def _describe_doubts(self, snapshot: Snapshot) -> dict[str, Any]:
+        copies, question = sorted(self.doubts.list_copies()), self.question
+        assert question is not None
+        pulls, partner_ids = defaultdict[int, list[int]](list), set[int]()
+        for copy in copies:
+            for node_id in copy.pulled:
+                pulls[node_id].append(copy.shard_id)
+            if question.asked_revision and (found := find_live_shard(snapshot, copy.shard_id)):
+                partner_ids.update(owner.node_id for owner in list_partners(snapshot, found[1], self._context.node_id))
+        fields: dict[str, Any] = {"asked_node_ids": tuple(sorted(partner_ids))}
+        if question.epoch == snapshot.position.epoch:
+            fields |= {"asked_revision": question.asked_revision, "asked_since": question.asked_since}
+        if copies:
+            fields["problem"] = self.doubts.problem
+        if len(copies) + sum(map(len, pulls.values())) > MAX_DOUBT_IDS:
+            return fields | {"has_all_shards": True}
+        listed = tuple((node_id, tuple(shard_ids)) for node_id, shard_ids in sorted(pulls.items()))
+        return fields | {"shards": tuple(copy.shard_id for copy in copies), "pulls": listed}
+
+    def _answer(self, snapshot: Snapshot, questions: Collection[DoubtReport]) -> dict[str, Any]:
+        """Without notes that reach back far enough, the reply answers no question, and the askers wait no longer."""
+        if not questions:
+            return {}
+        since = min(question.asked_since for question in questions)
+        written = self._keeper.list_written(since)
+        if written is not None:
+            # The metadata may not show the damage yet, and only a real pull would meet it.
+            written = written.union(self._context.count_writes(), self._context.damaged_shards())
+        if written is None or len(written) > MAX_WRITTEN_SHARDS:
+            since, written = MAX_TIME, set()
+        return {
+            "answered_revision": snapshot.revision,
+            "written_since": since,
+            "written_shards": tuple(sorted(written)),
+        }
+
+
+def _shows_same(stored: DoubtReport, report: DoubtReport) -> bool:
+    fields = (*_SHOWN_FIELDS, "epoch", "asked_revision") if report.has_doubts else _SHOWN_FIELDS
+    return all(getattr(stored, name) == getattr(report, name) for name in fields)
+
+
+def _has_replied(stored: DoubtReport, question: DoubtReport) -> bool:
+    return stored.answers(question) or (stored.replies_to(question) and stored.written_since == MAX_TIME)

@@ -1,0 +1,146 @@
+"""What a gate does for copies in doubt (schemas/README.md, "Copies in doubt"): its files, and its refusals."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from etcdmeta import clock
+from etcdmeta.commands.doubts import ReportDoubts
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, ShardUnavailable
+from etcdmeta.model.doubts import judge_doubt, list_sources
+from etcdmeta.model.names import name_nodes
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.replication.doubts import Doubts
+from etcdmeta.replication.gate_file import GateFile
+from etcdmeta.replication.missing_disk import MissingDiskCheck
+from etcdmeta.replication.tickets import PULL_ANY_TOKEN, PULL_TOKEN, Ticket
+from etcdmeta.replication.write_notes import NOTE_SPAN, WriteNotes
+from etcdmeta.store import MetaStore
+
+log = logging.getLogger("etcdmeta.replication")
+
+UNATTENDED_SECONDS = 30.0
+"""How long a gate stays in doubt without `Copying`, which alone can pull."""
+
+
+class GateDoubts:
+    """Keeps the `Doubts` of a gate, and the notes of its writes. It implements `DoubtKeeper`. Any thread may use it.
+
+    The gate's file has a ``doubt_from`` while the node's jobs run, so a start that finds one has no proof of a stop.
+    ``save`` changes fields of the file's `GateTimes`, and raises `ConfigurationInvalid` or `StoreClosed`.
+    """
+
+    def __init__(self, store: MetaStore, node_id: int, file: GateFile, save: Callable[..., None]) -> None:
+        self._store = store
+        self._node_id = node_id
+        self._file = file
+        self._save = save
+        self._now = store.internal.clock.now
+        self._notes = WriteNotes(Path(file.path))
+        self._disk = MissingDiskCheck(file.find_disk_problem, None)
+        doubt_from, noted_from = file.times
+        if noted_from is None:  # 0.7.0 has written the file, and keeps no notes.
+            file.times = file.times._replace(noted_from=self._now())
+        self.doubts = Doubts(self._now() if doubt_from is None else doubt_from, has_all_shards=doubt_from is not None)
+        self._unattended_since: float | None = clock.monotonic()
+        self._is_waived = False
+
+    # --- For the gate's requests
+
+    def is_noted(self, shard_id: int) -> bool:
+        """Whether a write may begin without `note_write`. Does not block."""
+        return self._notes.covers(shard_id, self._now())
+
+    def find_refusal(self, snapshot: Snapshot, ticket: Ticket, *, is_export: bool) -> ShardUnavailable | None:
+        """Why the node must not answer a read or an export of a shard that it owns. Does not block."""
+        if not self.doubts or self._is_waived or ticket.token == PULL_ANY_TOKEN:
+            return None
+        shard_id = ticket.shard_id
+        copy = self.doubts.find(snapshot.group_of_shard(shard_id), shard_id)
+        if copy is None:
+            return None
+        if ticket.token == PULL_TOKEN:
+            return self._refuse(shard_id, "so it ends the doubt of no other")
+        doubt = judge_doubt(snapshot, snapshot.shard(shard_id), self._node_id, copy.pulled)
+        if doubt is not None and doubt.sources:
+            return self._refuse(shard_id, f"until it has pulled from {name_nodes(doubt.sources)}")
+        reported_at = self.doubts.reported_at
+        if doubt is not None and is_export and (reported_at is None or ticket.revision < reported_at):
+            return self._refuse(shard_id, "and the new copy does not know that yet")
+        return None
+
+    def is_worth_waiting(self, snapshot: Snapshot, shard_id: int) -> bool:
+        """Whether a refused read would find no other owner. Most doubts end within a moment."""
+        return all(owner.node_id == self._node_id for owner in list_sources(snapshot, snapshot.shard(shard_id)))
+
+    def is_unattended(self) -> bool:
+        since = self._unattended_since
+        return since is not None and clock.monotonic() - since >= UNATTENDED_SECONDS
+
+    def waive(self, timeout: float) -> None:
+        """Serves all copies until `attend`, because nothing would ever end their doubt."""
+        if self._is_waived:
+            return
+        self._is_waived = True
+        log.warning("node %d serves its copies, although they are in doubt: it has no Copying to pull", self._node_id)
+        with suppress(EtcdMetaError):  # The next start tries again.
+            self._store.execute(ReportDoubts(node_id=self._node_id), timeout=timeout / 2)
+            self._save(doubt_from=None)
+
+    def forget(self, shard_id: int) -> None:
+        """The shard's files were deleted. A note that stays does no harm."""
+        with suppress(OSError):
+            self._notes.remove(shard_id)
+
+    def _refuse(self, shard_id: int, detail: str) -> ShardUnavailable:
+        return ShardUnavailable(
+            f"the copy of shard {shard_id} on node {self._node_id} is in doubt, {detail}",
+            value=shard_id,
+            rule="after a crash, a disk may be an older image",
+            remedy=f"try again, or use another owner; see `etcdmeta shard explain {shard_id}`",
+        )
+
+    # --- For the node's jobs. `DoubtKeeper` describes the methods.
+
+    def attend(self, is_attended: bool) -> None:
+        self._unattended_since = None if is_attended else clock.monotonic()
+        self._is_waived = False
+
+    def note_write(self, shard_id: int) -> None:
+        now = self._now()
+        self._disk.require_disk()
+        try:
+            self._notes.add(shard_id, now)
+        except OSError:
+            self._note_gap(shard_id, now + NOTE_SPAN)
+
+    def _note_gap(self, shard_id: int, until: int) -> None:
+        """The gate's file can be changed on a full disk, too."""
+        try:
+            self._save(noted_from=max(until, self._file.times.noted_from or 0))
+        except ConfigurationInvalid as error:
+            message = f"cannot note a write of shard {shard_id}: {error.message}"
+            raise ShardUnavailable(message, value=shard_id, remedy=error.remedy) from None
+        self._notes.add_unsaved(shard_id, until)
+
+    def list_written(self, since: int) -> set[int] | None:
+        try:
+            absences = self._disk.begin_use()
+            written = self._notes.list_since(since)
+            self._disk.end_use(absences)
+        except (OSError, ShardUnavailable):
+            return None
+        return written if (self._file.times.noted_from or 0) <= since else None
+
+    def renew(self) -> None:
+        since = self.doubts.since if self.doubts else self._now()
+        if since != self._file.times.doubt_from:
+            self._save(doubt_from=since)
+        self.doubts.since = since
+
+    def prove_stop(self) -> None:
+        if not self.doubts and self._file.times.doubt_from is not None:
+            self._save(doubt_from=None)
