@@ -59,8 +59,9 @@ def list_partners(snapshot: Snapshot, shard: Shard, node_id: int) -> list[ShardO
 def judge_doubt(snapshot: Snapshot, shard: Shard, node_id: int, pulled: Container[int]) -> Doubt | None:
     """For a copy in doubt that has pulled from these nodes. None if nobody is left to ask."""
     awaited = [owner for owner in list_partners(snapshot, shard, node_id) if owner.node_id not in pulled]
-    sources = tuple(owner.node_id for owner in awaited if _can_be_asked(snapshot, owner))
-    return Doubt(sources, tuple(o.node_id for o in awaited if o.node_id not in sources)) if awaited else None
+    sources = {owner.node_id for owner in awaited if _can_be_asked(snapshot, owner)}
+    absent = {owner.node_id for owner in awaited} - sources
+    return Doubt(tuple(sorted(sources)), tuple(sorted(absent))) if awaited else None
 
 
 def _can_be_asked(snapshot: Snapshot, owner: ShardOwner) -> bool:
