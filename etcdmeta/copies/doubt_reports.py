@@ -12,11 +12,11 @@ from etcdmeta.commands.doubts import ReportDoubts
 from etcdmeta.copies.context import DoubtKeeper, JobContext
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.model.doubts import find_report, list_partners, list_reports
-from etcdmeta.model.durations import SECOND
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.starts_record import MAX_DOUBT_IDS, MAX_WRITTEN_SHARDS, DoubtReport
 from etcdmeta.model.times import MAX_TIME
+from etcdmeta.replication.gate_start import read_current
 from etcdmeta.store.listeners import Publication
 
 log = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ class DoubtReporting(NodeJob):
         if snapshot.cluster is None or snapshot.has_unaccepted_restore:
             return False
         if question is None or (self.doubts and question.asked_revision and question.epoch != snapshot.cluster.epoch):
-            snapshot = context.read_as_member()
+            snapshot = read_current(context.store, None)
             self._ask(snapshot)
         if context.damage_gate is not None and context.damage_gate.has_missed_a_start(snapshot):
             return False  # Until it has marked itself, the metadata calls its copies intact.
@@ -87,7 +87,7 @@ class DoubtReporting(NodeJob):
         if self.doubts.has_all_shards:
             owned = current.shards_of(self._context.node_id)
             self.doubts.list_shards({shard.id: group.mod_revision for group, shard, _ in owned})
-        since = self.doubts.since - int(self._context.times.clock_margin * SECOND)
+        since = self.doubts.since - self._context.times.clock_margin_ns
         self.question = DoubtReport(epoch=current.position.epoch, asked_revision=current.revision, asked_since=since)
 
     def _find_news(self, snapshot: Snapshot) -> ReportDoubts | None:

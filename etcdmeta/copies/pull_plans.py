@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Hashable
 from typing import NamedTuple
 
-from etcdmeta.copies.context import JobContext
+from etcdmeta.cache.state import FollowerState
+from etcdmeta.copies.context import DoubtKeeper, JobContext
 from etcdmeta.model.doubts import find_report, is_beyond_doubt, judge_doubt, list_partners
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.starts_record import DoubtReport
-from etcdmeta.replication.doubts import DoubtedCopy, Doubts
+from etcdmeta.replication.doubts import DoubtedCopy
 
 
 class Pull(NamedTuple):
@@ -27,9 +27,12 @@ class Pull(NamedTuple):
 class PullPlanner:
     """`plan` looks at all copies in doubt, so call it in a thread. The other methods look at one shard."""
 
-    def __init__(self, context: JobContext, doubts: Doubts) -> None:
+    def __init__(self, context: JobContext, keeper: DoubtKeeper) -> None:
         self._context = context
-        self._doubts = doubts
+        self._keeper = keeper
+        self._doubts = keeper.doubts
+        self._written: set[int] | None = None
+        """The shards that this node had written lately at its start. No answer will spare their pulls."""
         self._first_seen: dict[int, tuple[int, float]] = {}
         """By node id, the instance of its process, and since when its answer is awaited."""
         self._silent: Collection[int] = ()
@@ -44,6 +47,8 @@ class PullPlanner:
         snapshot = self._context.store.latest()  # after the copies, so that it has their shards
         if snapshot.cluster is None or snapshot.has_unaccepted_restore:
             return {}
+        if self._written is None:
+            self._written = self._keeper.list_written(doubts.since - self._context.times.clock_margin_ns) or set()
         tables, live = snapshot.tables, self._list_live(snapshot)
         self._silent = self._find_silent(snapshot, live, question)
         damaged = set(self._context.damaged_shards())
@@ -80,9 +85,8 @@ class PullPlanner:
         best = [each.node_id for each in partners if is_beyond_doubt(snapshot, shard, each)]
         pulls = [Pull(shard_id, copy.origin, source, ends_doubt=True) for source in best]
         pulls += [Pull(shard_id, copy.origin, source, ends_doubt=False) for source in doubt.sources]
-        return [
-            each for each in pulls if each.source not in self._silent and snapshot.is_live(each.source) is not False
-        ]
+        silent = () if shard_id in (self._written or ()) else self._silent
+        return [each for each in pulls if each.source not in silent and snapshot.is_live(each.source) is not False]
 
     def note_success(self, pull: Pull) -> None:
         copy = self._doubts.change_pulls(DoubtedCopy(pull.shard_id, pull.origin), added=[pull.source])
@@ -122,13 +126,22 @@ class PullPlanner:
     def _find_silent(self, snapshot: Snapshot, live: dict[int, int], question: DoubtReport | None) -> set[int]:
         now, silent = self._context.monotonic(), set[int]()
         self._first_seen = {node_id: seen for node_id, seen in self._first_seen.items() if live.get(node_id) == seen[0]}
-        patience = self._context.times.answer_wait if question is None or question.asked_revision else -math.inf
+        is_asking = question is None or question.asked_revision > 0
         for node_id, instance in live.items():
             _, since = self._first_seen.setdefault(node_id, (instance, now))
-            report = find_report(snapshot, node_id) if node_id != self._context.node_id else None
-            if report is not None and now - since < patience and not (question and report.replies_to(question)):
+            report = find_report(snapshot, node_id) if is_asking and node_id != self._context.node_id else None
+            has_replied = report is None or (question is not None and report.replies_to(question))
+            if not has_replied and now - since < self._find_patience(snapshot, node_id):
                 silent.add(node_id)
         return silent
+
+    def _find_patience(self, snapshot: Snapshot, node_id: int) -> float:
+        """After a crash, neither of the two nodes can commit until its old lease has expired."""
+        context = self._context
+        if context.store.freshness().state is not FollowerState.LIVE:
+            return context.times.answer_wait
+        records = filter(None, map(snapshot.liveness, (node_id, context.node_id)))
+        return context.times.answer_wait + max((record.lease_seconds for record in records), default=0)
 
 
 def _adds_nothing(

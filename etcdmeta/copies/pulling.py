@@ -36,7 +36,7 @@ class Pulling(NodeJob):
         self._keeper = keeper
         self._doubts = keeper.doubts
         self._reporting = reporting
-        self._planner = PullPlanner(context, keeper.doubts)
+        self._planner = PullPlanner(context, keeper)
         self._throttle = Throttle(times.rest_per_work, longest=_LONGEST_REST_SECONDS)
         self._tasks = ShardTasks(
             "the pull",

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from etcdmeta.model.durations import SECOND
+
 MAX_RETRY_DELAY_SECONDS = 10.0
 
 
@@ -57,7 +59,7 @@ class CopyTimes:
     """How much further back a node in doubt asks for writes, because clocks differ, and because a write takes time."""
 
     answer_wait: float = 5.0
-    """How long a node in doubt waits for another one to say which shards it has written. Then it pulls them all."""
+    """How long a node in doubt waits to hear which shards another has written, beyond a lease. Then it pulls all."""
 
     file_search: float = 10.0
     """The least pause between two searches for files that have vanished, and in a `DatabaseNode` for other work."""
@@ -76,6 +78,10 @@ class CopyTimes:
 
     rest_per_work: float = 10.0
     """The rest after a look at all files or all damaged shards, so that looking takes a tenth of the time."""
+
+    @property
+    def clock_margin_ns(self) -> int:
+        return int(self.clock_margin * SECOND)
 
 
 DEFAULT_TIMES = CopyTimes()
