@@ -13,6 +13,7 @@ from etcdmeta.errors import WaitTimedOut
 from etcdmeta.model.catch_up import NoCatchUp, find_backlog, find_catch_up_obstacle
 from etcdmeta.model.damage import must_step_back
 from etcdmeta.model.damaged_copies import find_damaged_copies
+from etcdmeta.model.doubted_shards import list_pulling
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.names import list_some, name_nodes
 from etcdmeta.model.snapshot import Snapshot
@@ -128,7 +129,8 @@ def _why_no_healing(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> str:
     if not owner.serves:
         return find_catch_up_obstacle(snapshot, shard, owner)
     is_salvaging = owner.damage_accepted and not owner.healing_problem
-    return "" if is_salvaging or must_step_back(snapshot, shard, owner) else NoCatchUp.SOURCE_DAMAGED
+    will_step_back = must_step_back(snapshot, shard, owner) or list_pulling(snapshot, shard)
+    return "" if is_salvaging or will_step_back else NoCatchUp.SOURCE_DAMAGED
 
 
 def _describe_awaited(copies: Collection[_DamagedCopy]) -> str:

@@ -18,6 +18,7 @@ from etcdmeta.commands.plan import AbortPlan
 from etcdmeta.commands.shard import require_no_last_copies
 from etcdmeta.errors import InvalidInput, NodeOwnsShards, NodeUnavailable
 from etcdmeta.model.auto_replicas import require_reviewed_replicas, warn_of_fewer_replicas
+from etcdmeta.model.doubted_shards import warn_of_ended_doubts
 from etcdmeta.model.entities import ZONE_LABEL, Node
 from etcdmeta.model.moves import find_active_moves
 from etcdmeta.model.names import pluralize
@@ -369,7 +370,7 @@ def _describe_forced_removal(snapshot: Snapshot, node_id: int, allow_last: bool)
     if lost:
         data = describe_shard_data(snapshot, lost)
         warnings.append(f"no other node has the data of {data}: it is lost with node {node_id}")
-    return warnings
+    return warnings + warn_of_ended_doubts(snapshot, node_id, [shard.id for _, shard, _ in owned])
 
 
 def _last_nodes_question(snapshot: Snapshot, node_ids: Sequence[int]) -> str:

@@ -17,6 +17,7 @@ from etcdmeta.errors import InvalidInput, NodeUnavailable
 from etcdmeta.model.catch_up import NoCatchUp, why_no_catch_up
 from etcdmeta.model.damage import must_step_back
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
+from etcdmeta.model.doubted_shards import warn_of_ended_doubts
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.health import is_copy_advancing
 from etcdmeta.model.leftover_files_rules import find_discarded, find_places
@@ -75,7 +76,7 @@ def prepare_cancel(store: MetaStore, shard: int, node: int | str, *, force: bool
         f"this removes node {record.id} ({record.host}) as an owner of shard {shard}{copy_state}; "
         "it may delete what it has of the shard"
     )
-    return PreparedChange(store, [command], question)
+    return PreparedChange(store, [command], question, warn_of_ended_doubts(snapshot, record.id, [shard]))
 
 
 def prepare_first_owners(
@@ -320,7 +321,7 @@ def prepare_owner_removal(
         check_no_plan_adds_owner(snapshot, shard, record.id)
     remaining = _describe_remaining_owners(snapshot, shard, record.id)
     question = f"this removes node {record.id} ({record.host}) as an owner of shard {shard}; {remaining}"
-    return PreparedChange(store, [command], question)
+    return PreparedChange(store, [command], question, warn_of_ended_doubts(snapshot, record.id, [shard]))
 
 
 def _check_shard_ids(shards: object) -> None:

@@ -30,6 +30,7 @@ from etcdmeta.errors import (
     StaleAttempt,
     TransitionRefused,
 )
+from etcdmeta.model.doubted_shards import describe_pulling, list_dependents, list_pulling
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress, ShardOwner
 from etcdmeta.model.leftover_files_rules import describe_discarded, find_discarded
@@ -151,7 +152,7 @@ class CancelCopy(Command):
     Writes: ``group``; deletes ``progress/…``.
     Result: ``shard_id``, ``node_id``, ``attempt`` (the cancelled one).
     Errors: `ShardNotFound`, `OwnerNotFound`, `TransitionRefused` (the owner serves, see `RemoveOwner`), `StaleAttempt`
-    (the owner is at another attempt).
+    (the owner is at another attempt), `ServiceWouldEnd` (a copy in doubt must still pull from it).
     """
 
     NAME: ClassVar[str] = "cancel copy"
@@ -172,6 +173,7 @@ class CancelCopy(Command):
             )
         if self.attempt is not None:
             check_attempt(edit, owner, self.attempt)
+        _require_no_dependents(edit, owner.node_id)
         return remove_owner(edit, owner)
 
 
@@ -491,7 +493,8 @@ class RemoveOwner(Command):
 
     An active or leaving owner can be removed if at least as many other owners are active as the policy wants copies.
     With fewer, that needs ``force`` and a reason. The last owner that serves also needs ``allow_last``. An owner whose
-    copy is in progress or has failed can always be removed, see `CancelCopy`.
+    copy is in progress or has failed can be removed, see `CancelCopy`. A copy in doubt that must pull first does not
+    count as active, and removing the owner that it needs for that takes ``force``.
 
     If no shard of the group has an owner any more, its data is gone. Then the group is marked as deleted, so that the
     next point for that time creates a new group. InfluxDB does the same when the last shard of a group is dropped.
@@ -515,6 +518,8 @@ class RemoveOwner(Command):
         edit = ShardEdit(context, self.shard_id)
         owner = edit.owner(self.node_id)
         rule = check_owner_transition(owner.status, None)
+        if not self.force:
+            _require_no_dependents(edit, owner.node_id)
         if not owner.serves:
             return remove_owner(edit, owner)
         self._check_remaining_owners(edit, rule)
@@ -533,8 +538,11 @@ class RemoveOwner(Command):
     def _check_remaining_owners(self, edit: ShardEdit, rule: str) -> None:
         """Raises `ServiceWouldEnd` if too few copies would remain."""
         others = edit.other_owners(self.node_id)
-        active = sum(owner.is_replica for owner in others)
-        wanted = edit.policy.replicas
+        replicas, wanted = {owner.node_id for owner in others if owner.is_replica}, edit.policy.replicas
+        active, snapshot = len(replicas), edit.context.snapshot
+        pulling = [] if self.force else list_pulling(snapshot, snapshot.shard(self.shard_id))
+        if len(replicas.difference(pulling)) < wanted <= active:
+            raise _refuse_for_doubt(edit, self.node_id, pulling)
         if active < wanted and not self.force:
             raise ServiceWouldEnd(
                 f"shard {edit.shard.id} would have {active} active owner{'s' * (active != 1)}, but its policy wants "
@@ -608,6 +616,22 @@ def require_no_last_copies(snapshot: Snapshot, node_id: int) -> None:
         )
 
 
+def _require_no_dependents(edit: ShardEdit, node_id: int) -> None:
+    """Raises `ServiceWouldEnd` if a copy in doubt must still pull from this owner."""
+    snapshot = edit.context.snapshot
+    if dependents := list_dependents(snapshot, snapshot.shard(edit.shard.id), node_id):
+        raise _refuse_for_doubt(edit, node_id, dependents)
+
+
+def _refuse_for_doubt(edit: ShardEdit, node_id: int, pulling: list[int]) -> ServiceWouldEnd:
+    return ServiceWouldEnd(
+        f"node {node_id} is still needed: {describe_pulling(edit.shard.id, pulling)}",
+        value=node_id,
+        rule="a copy in doubt may lack points until it has pulled",
+        remedy=f"try again in a moment; if that lasts, see `etcdmeta shard explain {edit.shard.id}`",
+    )
+
+
 def _is_last_copy(owners: Iterable[ShardOwner], owner: ShardOwner) -> bool:
     """Whether the owner serves, and no other serving owner is as good. A damaged one cannot replace an intact one."""
     others = [other for other in owners if other.serves and other.node_id != owner.node_id]
@@ -626,9 +650,14 @@ def _fail_owner(
             rule=rule,
             remedy="use force if the node really cannot serve it",
         )
+    if owner.serves and not force:
+        _require_no_dependents(edit, owner.node_id)  # Nobody pulls from an owner that has failed without a mark.
     edit.delete_progress(owner)
     edit.set_status(owner, OwnerStatus.FAILED, reason)
-    if by_source and owner.source:
+    snapshot = edit.context.snapshot
+    if owner.source in list_pulling(snapshot, snapshot.shard(edit.shard.id)):
+        edit.put_owner(owner.node_id, retries=0)  # As with a source that is down, the failures so far say nothing.
+    elif by_source and owner.source:
         edit.put_owner(owner.node_id, faulty_source=owner.source)
     return edit.build(f"node {owner.node_id} failed at shard {edit.shard.id}: {reason}", owner)
 

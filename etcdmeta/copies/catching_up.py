@@ -16,6 +16,7 @@ from etcdmeta.copies.mark_pauses import MarkPauses
 from etcdmeta.copies.retries import Retries
 from etcdmeta.errors import NotFound
 from etcdmeta.model.catch_up import LocalFacts, NoCatchUp, why_no_catch_up, why_node_waits
+from etcdmeta.model.doubts import list_sources
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.replication.gate_start import announce_gate
@@ -183,7 +184,7 @@ def _choose_source(snapshot: Snapshot, copy: RequestedCopy) -> int:
         is_unusable = not snapshot.capabilities(source).is_source
         return _Drawbacks(is_unusable, was_last_source=source == copy.source, lot=random.random())
 
-    return min((owner.node_id for owner in copy.shard.intact_owners(snapshot)), key=find_drawbacks)
+    return min((owner.node_id for owner in list_sources(snapshot, copy.shard)), key=find_drawbacks)
 
 
 class _ReasonLog:

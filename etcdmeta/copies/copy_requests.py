@@ -12,6 +12,7 @@ from itertools import chain
 
 from etcdmeta.cache.changes import Change
 from etcdmeta.model.catch_up import is_left_to_plan, is_unwanted_copy
+from etcdmeta.model.doubts import list_sources
 from etcdmeta.model.entities import Shard, ShardGroup, ShardOwner
 from etcdmeta.model.moves import uses_gate
 from etcdmeta.model.snapshot import Snapshot
@@ -149,11 +150,11 @@ def is_useless(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> bool:
 
 
 def replacement_source(snapshot: Snapshot, copy: RequestedCopy, node_id: int) -> int:
-    """Another node to copy the shard from, if the source is down, damaged, unusable or no longer serves the shard.
+    """Another node to copy the shard from, if the source is down, damaged, in doubt, unusable or does not serve.
 
     0 if the source is still usable, or if there is no other one.
     """
-    sources = {other.node_id for other in copy.shard.intact_owners(snapshot)}
+    sources = {other.node_id for other in list_sources(snapshot, copy.shard)}
     others = sorted(sources - {copy.source, node_id})
     working = [other for other in others if snapshot.capabilities(other).is_source]
     if copy.source not in sources:

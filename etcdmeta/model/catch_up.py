@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from etcdmeta.errors import RecordUnreadable
 from etcdmeta.model.capabilities import Impairment
+from etcdmeta.model.doubts import list_sources
 from etcdmeta.model.entities import Node, Shard, ShardOwner
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -35,6 +36,7 @@ class NoCatchUp(StrEnum):
     READ_ONLY = "the cluster is read-only"
     BUSY = "its node already runs as many of these copies as it may"
     SOURCE_DOWN = "the owners with an intact copy are down"
+    SOURCE_IN_DOUBT = "the live owners with an intact copy are in doubt, and must pull first"
     LEFT_TO_PLAN = "a plan moves the shard there, and repeats the copy"
     NO_GATE = "its database does not use the gate"
     DAMAGED_PARTS = "its node must first remove the damaged parts"
@@ -82,8 +84,8 @@ def why_no_catch_up(
         return NoCatchUp.SOURCE_DAMAGED if shard.serving_owners() else NoCatchUp.NO_SOURCE
     if reason := why_node_waits(snapshot, owner.node_id, is_busy=local is not None and local.is_busy):
         return reason
-    if not shard.intact_owners(snapshot):
-        return NoCatchUp.SOURCE_DOWN
+    if not list_sources(snapshot, shard):
+        return NoCatchUp.SOURCE_IN_DOUBT if shard.intact_owners(snapshot) else NoCatchUp.SOURCE_DOWN
     if is_left_to_plan(snapshot, shard.id, owner):
         return NoCatchUp.LEFT_TO_PLAN
     if local is None:
@@ -173,8 +175,8 @@ def find_catch_up_obstacle(snapshot: Snapshot, shard: Shard, owner: ShardOwner) 
     reason = why_no_catch_up(snapshot, shard, owner)  # What keeps a copy from beginning also keeps it from ending.
     if reason is NoCatchUp.UNREACHABLE:
         return ""  # After a restart, the node's name can take a while to lead to its new address.
-    if reason is not None and reason is not NoCatchUp.DAMAGED_PARTS:
-        return reason
+    if reason not in {None, NoCatchUp.DAMAGED_PARTS, NoCatchUp.SOURCE_IN_DOUBT}:
+        return str(reason)
     if not any(snapshot.capabilities(source.node_id).is_source for source in shard.intact_owners(snapshot)):
         return "the other owners are unreachable, or their storage does not work"
     if owner.healing_problem:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from typing import Final
 
-from etcdmeta.model.entities import LivenessLookup, Shard, ShardOwner
+from etcdmeta.model.doubts import list_sources
+from etcdmeta.model.entities import Shard, ShardOwner
+from etcdmeta.model.snapshot import Snapshot
 
 DELETED_FOR_SIZE: Final = "its files were deleted for the max size of its policy"
 """The reason for the damage of a copy that restored metadata lists, although the node has deleted it for size."""
 
 
-def has_other_intact_copy(shard: Shard, node_id: int, liveness: LivenessLookup | None = None) -> bool:
-    """Whether an undamaged owner on another node serves the shard. With ``liveness``, its node must not be down."""
-    return any(other.node_id != node_id for other in shard.intact_owners(liveness))
+def has_other_intact_copy(shard: Shard, node_id: int, snapshot: Snapshot | None = None) -> bool:
+    """Whether an undamaged owner on another node serves the shard. With ``snapshot``, it must be a source now."""
+    owners = shard.intact_owners() if snapshot is None else list_sources(snapshot, shard)
+    return any(other.node_id != node_id for other in owners)
 
 
 def may_confirm_writes(shard: Shard, node_id: int) -> bool:
@@ -24,18 +27,18 @@ def may_confirm_writes(shard: Shard, node_id: int) -> bool:
     return owner is not None and owner.serves and not has_other_intact_copy(shard, node_id)
 
 
-def must_step_back(liveness: LivenessLookup, shard: Shard, owner: ShardOwner) -> bool:
+def must_step_back(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> bool:
     """Whether a damaged owner must be marked now.
 
-    A serving one stays while no intact owner is live, because it can still answer the reads that avoid the damage.
+    A serving one stays while no intact owner is a source, because it can still answer the reads that avoid the damage.
     """
     if owner.serves:
-        return has_other_intact_copy(shard, owner.node_id, liveness)
+        return has_other_intact_copy(shard, owner.node_id, snapshot)
     return owner.in_write_set
 
 
-def may_salvage(liveness: LivenessLookup, shard: Shard, owner: ShardOwner) -> bool:
+def may_salvage(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> bool:
     """Whether a node may remove the damaged parts of its copy: an owner can replace them, or they were given up."""
     if owner.in_write_set:
         return owner.serves and owner.damage_accepted
-    return has_other_intact_copy(shard, owner.node_id, liveness)
+    return has_other_intact_copy(shard, owner.node_id, snapshot)

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
+from etcdmeta.model.doubts import list_sources
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.leftover_files_record import LeftoverBatch
 from etcdmeta.model.shard_index import nodes_of
@@ -95,7 +96,7 @@ def find_last_copies(snapshot: Snapshot, node_id: int, unlisted: Iterable[int] =
     places = find_places(snapshot, listed.union(unlisted))
     last = set()
     for shard in (snapshot.shard(shard_id) for shard_id, place in places.items() if not place.is_deleted):
-        has_other_copy = any(owner.node_id != node_id for owner in shard.intact_owners(snapshot))
+        has_other_copy = any(owner.node_id != node_id for owner in list_sources(snapshot, shard))
         if shard.data_losses or not has_other_copy:
             last.add(shard.id)
     return last
@@ -128,7 +129,7 @@ def find_discarded(snapshot: Snapshot, node_id: int) -> Collection[int]:
 def has_given_intact_rows(snapshot: Snapshot, node_id: int, shard_id: int) -> bool:
     """Whether the node's damaged leftovers of the shard have no readable row that its owners lack."""
     record, shard = snapshot.leftovers(node_id), snapshot.find_shard(shard_id)
-    if record is None or shard is None or not shard.intact_owners(snapshot):
+    if record is None or shard is None or not list_sources(snapshot, shard):
         return False  # The owner that got the rows may have lost them.
     if snapshot.is_live(node_id) is False:
         return False  # The node has not seen what has become of the owners since.

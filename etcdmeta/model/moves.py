@@ -15,7 +15,8 @@ new owner, the move stays copied or done, and the old owner stays until the new 
 owner, it is removed when one that serves would be. It need not catch up first, or a node with a full disk could never
 be drained.
 
-A damaged owner is never a source, and never counts as the copy for which another one is removed.
+A damaged owner is never a source, and never counts as the copy for which another one is removed. The same holds for a
+copy in doubt while it must pull first, and the owner that it needs for that stays.
 
 Liveness, impairments and disk space only decide whether a move waits. The safety of a step does not depend on them:
 the commands check the owners' statuses, and compare them in their transaction.
@@ -30,6 +31,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from etcdmeta.model.auto_replicas import count_replicas_of_drain
 from etcdmeta.model.copy_space import bytes_missing, bytes_needed, has_room_to_try, is_known_to_fit
+from etcdmeta.model.doubted_shards import describe_pulling, list_dependents, list_pulling
+from etcdmeta.model.doubts import list_sources
 from etcdmeta.model.entities import Node, Shard, ShardGroup, ShardOwner, find_min_copies
 from etcdmeta.model.leftover_files_rules import describe_discarded, find_discarded
 from etcdmeta.model.names import format_size
@@ -235,8 +238,8 @@ def allowed_sources(snapshot: Snapshot, move: Move) -> Sequence[ShardOwner]:
     owners = _source_owners(snapshot, found[1], move.to_node)
     nodes = [owner.node_id for owner in owners]
     has_old_owner_failed = _failed_source(found[1], move) == move.from_node
-    is_old_owner_in_doubt = has_old_owner_failed or not snapshot.capabilities(move.from_node).is_source
-    may_skip_old_owner = is_old_owner_in_doubt and all(uses_gate(snapshot, node) for node in nodes)
+    is_old_owner_suspect = has_old_owner_failed or not snapshot.capabilities(move.from_node).is_source
+    may_skip_old_owner = is_old_owner_suspect and all(uses_gate(snapshot, node) for node in nodes)
     if move.from_node in nodes and not may_skip_old_owner:
         owners = [owner for owner in owners if owner.node_id in {move.from_node, move.source}]
     return [owner for owner in owners if snapshot.capabilities(owner.node_id).is_source] or owners
@@ -357,6 +360,8 @@ def _copy_blocked_reason(snapshot: Snapshot, shard: Shard, move: Move) -> str:
         return describe_discarded(move.to_node, shard.id)
     if _source_owners(snapshot, shard, move.to_node):
         return ""
+    if pulling := list_pulling(snapshot, shard):
+        return describe_pulling(shard.id, pulling)
     serving = [owner.node_id for owner in shard.intact_owners() if owner.node_id != move.to_node]
     if not serving:
         return f"{_describe_no_intact_copy(shard)}, so there is nothing to copy from"
@@ -405,15 +410,19 @@ def _removal_blocked_reason(
     # The screens also assess a drain before its start, which lowers the replicas.
     is_preview = plan.subjects and not plan.prior_states and policy.record.has_auto_replicas
     others = [owner for owner in shard.owners if owner.node_id != old_owner.node_id]
+    pulling = [node_id for node_id in list_pulling(snapshot, shard) if node_id != old_owner.node_id]
     removal = _Removal(
         snapshot=snapshot,
         shard=shard,
         old_node=old_owner.node_id,
         is_old_node_up=snapshot.capabilities(old_owner.node_id).is_up,
         others=others,
-        active_nodes=[owner.node_id for owner in others if owner.is_replica],
+        active_nodes=[owner.node_id for owner in others if owner.is_replica and owner.node_id not in pulling],
         replicas=count_replicas_of_drain(snapshot, plan.subjects) if is_preview else policy.replicas,
     )
+    is_relied_on = move.to_node in pulling if move.to_node else not removal.leaves_enough
+    if pulling and (is_relied_on or list_dependents(snapshot, shard, old_owner.node_id)):
+        return describe_pulling(shard.id, pulling)
     if move.to_node:
         successor_reason = _new_owner_not_ready(removal, move.to_node)
     else:
@@ -540,7 +549,7 @@ def _failed_source(shard: Shard, move: Move) -> int | None:
 
 
 def _source_owners(snapshot: Snapshot, shard: Shard, target: int) -> Sequence[ShardOwner]:
-    return [owner for owner in shard.intact_owners(snapshot) if owner.node_id != target]
+    return [owner for owner in list_sources(snapshot, shard) if owner.node_id != target]
 
 
 def _can_become_owner(snapshot: Snapshot, node_id: int) -> bool:

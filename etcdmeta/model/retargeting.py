@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from etcdmeta.model.catch_up import is_unwanted_copy
 from etcdmeta.model.copy_space import bytes_missing, find_rooms, largest_copy
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
+from etcdmeta.model.doubted_shards import list_pulling
 from etcdmeta.model.durations import MINUTE
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.moves import (
@@ -115,7 +116,7 @@ def find_retargeting(snapshot: Snapshot, plan: MovePlan, move: Move, lost: Colle
         return None
     shard = snapshot.shard(move.shard_id)
     sources = {owner.node_id for owner in shard.intact_owners(snapshot)}
-    if not sources:
+    if not sources or list_pulling(snapshot, shard):  # A pull may need the owner that would be dropped.
         return None
     if not move.to_node:
         is_needed = assess_move(snapshot, plan, move).blocked_reason and _lacks_others(snapshot, shard, move, lost)

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable
 from enum import StrEnum
 from typing import NamedTuple, assert_never
 
+from etcdmeta.model.doubted_shards import list_pulling
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.moves import (
     SETTLED_MOVE_STATES,
@@ -122,6 +123,8 @@ def _find_missing_owner(
     if state in SETTLED_MOVE_STATES:
         return None
     shard = snapshot.shard(move.shard_id)
+    if list_pulling(snapshot, shard):
+        return None
     serving = [owner.node_id for owner in shard.intact_owners()]
     if not serving and (damaged := shard.serving_owners()):
         return ObstacleKind.SOURCE_DAMAGED, damaged[0].node_id

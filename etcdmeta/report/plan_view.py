@@ -14,6 +14,7 @@ from dataclasses import asdict
 from enum import StrEnum
 from typing import Any
 
+from etcdmeta.model.doubted_shards import list_pulling
 from etcdmeta.model.entities import ZONE_LABEL, Shard
 from etcdmeta.model.health import DAMAGED, Health
 from etcdmeta.model.moves import (
@@ -322,6 +323,8 @@ def _evaluate_move(
         )
     if plan.state == PlanState.ABORTING and assessment.next_step is None:
         return MoveCondition.LEFT, ""
+    if assessment.blocked_reason and list_pulling(snapshot, shard):
+        return MoveCondition.WAITING, assessment.blocked_reason
     if state is MoveState.FAILED:
         target = shard.owner(move.to_node)
         reason = "copy failed" if target is None else f"copy failed: {quote_text(target.reason or 'no reason given')}"

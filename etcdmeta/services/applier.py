@@ -191,7 +191,7 @@ class PlanApplier:
         """
         old, new = self._followed, snapshot.tables
         self._followed = new
-        has_changed = new.sizes is not old.sizes
+        has_changed = new.sizes is not old.sizes or new.starts is not old.starts  # the latter have the doubts
         changed = {*new.nodes.keys_that_differ(old.nodes), *new.liveness.keys_that_differ(old.liveness)}
         if changed:  # Whether a node is unreachable depends on the records of others.
             changed.update(old.unreached_by, new.unreached_by)

@@ -20,6 +20,7 @@ from etcdmeta.model.entities import (
 )
 from etcdmeta.model.size_record import SizeReport, page_of
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.starts_record import DoubtReport, NodeStarts, Pulls
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.times import parse_time
 from etcdmeta.records import keys
@@ -172,6 +173,15 @@ class ClusterBuilder:
             listed = {shard: size for shard, size in sorted(sizes.items()) if page_of(shard) == page}
             report = SizeReport(node_id=node_id, page=page, shards=tuple(listed), sizes=tuple(listed.values()))
             self.put(keys.sizes(node_id, page), report)
+
+    def doubt(self, node_id: int, *shard_ids: int, pulled: Sequence[int] = (), problem: str = "") -> ClusterBuilder:
+        """Report these shards in doubt, and the nodes from which they have ``pulled``."""
+        pulls = tuple(Pulls(node_id=source, shards=shard_ids) for source in pulled)
+        report = DoubtReport(shards=shard_ids, pulls=pulls, problem=problem)
+        self.put(keys.starts(node_id), NodeStarts(node_id=node_id, doubts=report))
+        if self.snapshot().is_live(node_id):
+            self.put(keys.liveness(node_id), self.snapshot().liveness(node_id).model_copy(update={"schema_version": 2}))
+        return self
 
     def raw(self, key: bytes, value: bytes) -> None:
         self._kvs[key] = value

@@ -161,6 +161,7 @@ REASONS = {
     NoCatchUp.NODE_DOWN: gated(owner(1), behind(2), down=2),
     NoCatchUp.READ_ONLY: read_only(),
     NoCatchUp.SOURCE_DOWN: gated(owner(1), behind(2), down=1),
+    NoCatchUp.SOURCE_IN_DOUBT: gated(owner(1), behind(2)).doubt(1, 1).doubt(2),
     NoCatchUp.LEFT_TO_PLAN: moved_by_plan(),
     NoCatchUp.NO_GATE: build_cluster(owner(1), behind(2)),
     NoCatchUp.DAMAGED_PARTS: gated(owner(1), healing(2)),
@@ -172,7 +173,7 @@ def test_explain_says_why_an_owner_does_not_catch_up(reason):
     explanation = explain(REASONS[reason])
     assert reason in " ".join(explanation.owners[1].waits_for)
     promises = any("no operator is needed" in step.remark for step in explanation.advice)
-    assert promises == (reason is NoCatchUp.DAMAGED_PARTS)
+    assert promises == (reason in {NoCatchUp.DAMAGED_PARTS, NoCatchUp.SOURCE_IN_DOUBT})
 
 
 def test_a_first_copy_to_a_draining_node_has_failed_and_a_former_one_catches_up():

@@ -8,6 +8,7 @@ from contextlib import aclosing, suppress
 
 from etcdmeta.copies.sharing import ShareJob
 from etcdmeta.errors import ShardUnavailable
+from etcdmeta.model.doubts import list_sources
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
@@ -123,8 +124,8 @@ class RowHealing:
 
 
 def _choose_intact_owner(snapshot: Snapshot, shard: Shard) -> ShardOwner:
-    owners = shard.intact_owners(snapshot)
+    owners = list_sources(snapshot, shard)
     if not owners:
-        raise ShardUnavailable("no owner with an intact copy is live")
+        raise ShardUnavailable("no owner with an intact copy can be read now")
     working = [owner for owner in owners if snapshot.capabilities(owner.node_id).is_source]
     return random.choice(working or owners)  # so that an owner which always fails cannot hold up each try
