@@ -23,7 +23,7 @@ _SECONDS_OF_WRITE = 11.0
 _SECONDS_TO_MARK = 4.0
 _REPORTED = _BLOCKED, _CUT_OFF = "has its port blocked", "is cut off from the others"
 """The faults that the other nodes notice by their probes."""
-_ROUTINE_COMMANDS = ("report sizes", "report verified", "raise start count")
+_ROUTINE_COMMANDS = ("report sizes", "report verified", "raise start count", "report doubts")
 """A healthy cluster commits these, too."""
 
 

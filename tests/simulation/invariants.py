@@ -6,7 +6,7 @@ from operator import attrgetter
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.node.storage.shard_state import Presence, ShardState
-from etcdmeta.replication.gate import _EXCLUSIVE, OLD_DISK, _Use
+from etcdmeta.replication.gate import _EXCLUSIVE, OLD_DISK, _is_pull, _Use
 from tests.simulation.digests import DigestInvariant
 from tests.simulation.world.scheduler import scheduler
 
@@ -54,7 +54,7 @@ class Invariants:
         for shard_id, inside in gate._inside.items():
             for use, ticket in inside:
                 assert use not in _EXCLUSIVE or len(inside) == 1, f"a removal of shard {shard_id} is not alone"
-                if use is _Use.EXPORT:
+                if use is _Use.EXPORT and not _is_pull(ticket):
                     self._export_tokens[shard_id] = max(self._export_tokens[shard_id], ticket.token)
             for use, ticket in inside:
                 is_outdated = use is _Use.WRITE and ticket.token < self._export_tokens[shard_id]

@@ -9,7 +9,8 @@ from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.storage.shards import LocalShards
-from etcdmeta.replication.gate import Gate, _Use
+from etcdmeta.replication.gate import Gate, _is_pull, _Use
+from etcdmeta.replication.tickets import PULL_ANY_TOKEN
 from tests.points_campaign.node import wrap
 from tests.simulation.cluster import list_write_set
 from tests.simulation.probes import observe, require
@@ -56,6 +57,9 @@ class GateChecks:
         objections = [_find_objection(certain._replace(snapshot=each), use, ticket) for each in snapshots]
         admits = f"the gate admits a request to {use.name.lower()} {copy}"
         require("" in objections, f"{admits}, although {objections[-1]}")
+        if _is_pull(ticket):
+            self._moments.note("pull", copy)
+            return
         if use in (_Use.EXPORT, *_REMOVALS):
             require(after.floor >= first.snapshot.generation, f"{admits} without raising its floor")
             self._moments.note(use.name.lower(), copy)
@@ -91,7 +95,8 @@ def _find_objection(known, use, ticket):
         return "the node owns the shard" if owner else ""
     if use is _Use.SALVAGE:
         return "the owner is not marked" if owner in list_write_set(shard) and not owner.damage_accepted else ""
-    if owner not in (list_write_set(shard) if use is _Use.WRITE else shard.serving_owners()):
+    may_be_pulled = ticket.token == PULL_ANY_TOKEN and owner and owner.has_fallen_behind and not owner.damage
+    if not may_be_pulled and owner not in (list_write_set(shard) if use is _Use.WRITE else shard.serving_owners()):
         return "the owner's status forbids that"
     if use is _Use.WRITE and ticket.token < shard.last_attempt:
         return "the write misses the new copy"
@@ -142,7 +147,7 @@ def _check_count_is_timely(node, _job):
 def _check_digests_are_exported(node, _shards, ticket):
     yield
     copy = node.copy(ticket.shard_id)
-    require(copy.export_token >= ticket.token, f"{copy} lists its digests outside of an export")
+    require(_is_pull(ticket) or copy.export_token >= ticket.token, f"{copy} lists its digests outside of an export")
 
 
 def _list_uses(copy):
