@@ -1,4 +1,4 @@
-"""The command for copies that are in doubt (schemas/README.md, "Copies in doubt")."""
+"""The commands for copies that are in doubt (schemas/README.md, "Copies in doubt")."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from etcdmeta.commands.base import (
     unchanged,
 )
 from etcdmeta.commands.node import get_unremoved_node
+from etcdmeta.errors import InvalidInput
 from etcdmeta.model.names import pluralize
-from etcdmeta.model.starts_record import DoubtReport, NodeStarts, Pulls
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.starts_record import DoubtReport, NodeStarts, Pulls, find_doubts_at_start
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 
@@ -70,3 +72,44 @@ class ReportDoubts(Command):
         if self.answered_revision:
             return f"has lately written {pluralize(len(self.written_shards), 'shard')}, and has none in doubt"
         return "has no shard in doubt"
+
+
+class RecordStart(Command):
+    """Records the random ``start_id`` of a database that takes its tasks from the agent, which voids the previous one.
+
+    ``stopped_id`` is the id that the database has saved at an orderly stop. Unless the record has one of the two, all
+    the node's copies are in doubt. A ``start_id`` of 0 says that the database knows no doubt, and removes its report.
+
+    Compares: ``mod(starts/N)``.
+    Writes: ``starts/N``.
+    Result: ``node_id``.
+    Errors: `InvalidInput`, `NodeNotFound`.
+    """
+
+    NAME: ClassVar[str] = "record start"
+
+    node_id: int
+    start_id: int
+    stopped_id: int = 0
+
+    def is_done(self, snapshot: Snapshot) -> bool:
+        record = snapshot.node_starts(self.node_id) or NodeStarts(node_id=self.node_id)
+        return record.start_id == self.start_id and (record.doubts is not None) == bool(self.start_id)
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        snapshot = context.snapshot
+        if not 0 <= self.start_id < 2**64:
+            raise InvalidInput(f"invalid id of a start: {self.start_id}", value=self.start_id, rule="it has 64 bits")
+        node = get_unremoved_node(snapshot, self.node_id)
+        snapshot.require_readable(f"the start of node {node.id}", "starts", node.id)
+        key, record, result = keys.starts(node.id), snapshot.node_starts(node.id), {"node_id": node.id}
+        doubts = find_doubts_at_start(record, self.start_id, self.stopped_id) if self.start_id else None
+        summary = f"the database of node {node.id} has started"
+        if doubts is None or doubts.has_all_shards:
+            summary += ", and knows no doubt" if doubts is None else ", with all its shards in doubt"
+        if self.is_done(snapshot):
+            return unchanged(summary, result)
+        if record is None:
+            first = encode_record(NodeStarts(node_id=node.id, doubts=doubts, start_id=self.start_id))
+            return TransactionBuilder().require_absent(key).put(key, first).build(summary, result)
+        return TransactionBuilder().update(key, record, doubts=doubts, start_id=self.start_id).build(summary, result)

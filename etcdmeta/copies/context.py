@@ -131,7 +131,7 @@ class JobContext:
         self.commits = Commits(store, node_id, fence, times, self.threads)
         self.reservations = Reservations()
         self.damage_gate = _as_damage_gate(gate)
-        self.doubt_keeper: DoubtKeeper | None = find_gate_doubts(gate)
+        self.doubt_keeper: DoubtKeeper | None = find_gate_doubts(gate) or getattr(gate, "doubt_keeper", None)
         # The gate of a database in another process does not see its writes.
         self.count_writes: CountWrites = getattr(gate, "count_writes", dict)
         self.count_ended_writes: Callable[[], int] | None = getattr(gate, "count_ended_writes", None)

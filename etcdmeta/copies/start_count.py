@@ -58,8 +58,10 @@ class StartCount(NodeJob):
         Only then may the gate's file say that the node has stopped in order. Call this after the jobs and the writes.
         """
         keeper = self._context.doubt_keeper
+        if keeper is None or self._context.count_ended_writes is None:  # A database in another process goes on.
+            return
         try:
-            if keeper is not None and (not self._is_raise_due() or self._count_at_stop()):
+            if not self._is_raise_due() or self._count_at_stop():
                 keeper.prove_stop()
         except EtcdMetaError as error:
             log.info("the stop leaves no proof, so the next start pulls from other owners: %s", error.message)

@@ -76,9 +76,17 @@ class NodeStarts(Record):
     """``count``: the count of starts of a node that cannot push its rows. Other nodes have it in their `Verification`.
 
     It rises at each start, and from time to time while the node stores rows. ``doubts`` is None if the node's database
-    knows no doubt.
+    knows no doubt. ``start_id``: see `RecordStart`.
     """
 
     node_id: Id
     count: int = 0
     doubts: DoubtReport | None = None
+    start_id: int = 0
+
+
+def find_doubts_at_start(record: NodeStarts | None, start_id: int, stopped_id: int) -> DoubtReport:
+    """The doubts of a database in another process that shows these ids. Its first start counts as orderly."""
+    if record is not None and record.start_id not in (0, start_id, stopped_id):
+        return DoubtReport(has_all_shards=True)
+    return DoubtReport() if record is None or record.doubts is None else record.doubts

@@ -3,7 +3,8 @@
 Between nodes it speaks the wire of etcdmeta/docs/wire.md, so that it can share a cluster with reference nodes. A row is
 a list of time, series, field, version and value. `program.py` runs it as a process, with /write and /read for clients.
 
-It does what every node must do. `checked_node.py` adds the optional part: damage, and sharing rows.
+It does what every node must do. `checked_node.py` adds damage and sharing rows, and `doubting_node.py` the pulls
+after a crash.
 """
 
 import fcntl
@@ -76,6 +77,7 @@ class Send:
     ticket: str
     progress_before: Progress
     began_at: float
+    map_revision: int
     behind_since: float = math.inf
     """When a serving owner had stored the same points."""
     answer: Future = None
@@ -168,13 +170,18 @@ class ShardMap:
             raise ConnectionError("the stream has ended")
         self.nodes, self.policies, self.groups = self.tables = tables
         self.version, self.problem, self.held = message.version, message.problem, message.held
+        self.doubts = message.doubts
         self.shards = {shard.id: shard for group in self.groups.values() for shard in group.shards}
 
     def has(self, version):
         return self.version.epoch == version.epoch and self.version.generation >= version.generation
 
-    def ticket(self, group, shard, node_id):
-        return f"{self.version.cluster_id}.{self.version.epoch}.{node_id}.{shard.id}.{shard.token}.{group.revision}"
+    def ticket(self, group, shard, node_id, *, is_consistent_read=False):
+        revision = group.revision
+        if is_consistent_read:
+            others = [self.nodes[owner.node_id].live_revision for owner in shard.owners if owner.node_id != node_id]
+            revision = max(revision, self.nodes[node_id].starts_revision, *others)
+        return f"{self.version.cluster_id}.{self.version.epoch}.{node_id}.{shard.id}.{shard.token}.{revision}"
 
     def default_groups(self, database):
         """The database's default policy, and its groups."""
@@ -215,6 +222,7 @@ class Node:
             self.store_floor({name: getattr(floor, name) for name in floor.DESCRIPTOR.fields_by_name})
         self.floor = json.loads((folder / "floor").read_text())
         self.id = self.floor["node_id"]
+        self.prepare()
         address, _, port = host.rpartition(":")
         self.server = ThreadingHTTPServer((address, int(port)), handler or PeerHandler)
         self.server.node, self.server.daemon_threads = self, False
@@ -225,6 +233,9 @@ class Node:
         self.loops.append(self.threads.submit(self.repeat, self.watch_tasks))
         self.loops.append(self.threads.submit(self.server.serve_forever, PAUSE))
 
+    def prepare(self):
+        """The folder is locked, and no request or task has begun."""
+
     def close(self):
         if not self.stopped.is_set():
             self.stopped.set()
@@ -232,9 +243,13 @@ class Node:
             self.server.server_close()
             self.channel.close()
             self.threads.shutdown()
+            self.finish()
             os.close(self.directory)
             for loop in self.loops:
                 loop.result()
+
+    def finish(self):
+        """The folder is still locked, and all requests and tasks have ended."""
 
     def repeat(self, watch):
         while not self.stopped.is_set():
@@ -242,13 +257,15 @@ class Node:
                 watch()
             self.stopped.wait(PAUSE)
 
-    def watch_map(self):
-        stream = self.call("WatchShardMap")
+    def watch_map(self, **declared):
+        stream = self.call("WatchShardMap", **declared)
         while True:
-            new = ShardMap(self.map, stream)
-            with self.lock:
-                self.map = new
-                self.lock.notify_all()
+            self.take_map(ShardMap(self.map, stream))
+
+    def take_map(self, new):
+        with self.lock:
+            self.map = new
+            self.lock.notify_all()
 
     def call_and_wait(self, name, **fields):
         version = self.call(name, **fields)
@@ -290,6 +307,8 @@ class Node:
         owners, needed = self.write_set(shard), max(1, shard.min_copies)
         sends = {owner.node_id: self.begin_send(used, group, shard, owner, rows, write) for owner in owners}
         self.await_sends(sends, [owner.node_id for owner in owners if owner.serves], needed, write.deadline)
+        if any(map(self.may_be_lost, sends.values())):
+            return False
         stored = {node_id for node_id, send in sends.items() if send.is_stored}
         serving = [owner.node_id for owner in owners if owner.serves and owner.node_id in stored]
         failed = [(owner, self.find_fault(sends[owner.node_id])) for owner in owners if owner.node_id not in stored]
@@ -310,11 +329,16 @@ class Node:
         """A send of an earlier round counts if it has the same token, and has not failed."""
         key = used.version.epoch, shard.id, shard.token, owner.node_id, rows
         send = write.sends.get(key)
-        if send is None or (send.answer.done() and not send.is_stored):
+        if send is None or (send.answer.done() and not send.is_stored) or self.may_be_lost(send):
             ticket = used.ticket(group, shard, owner.node_id)
-            send = write.sends[key] = Send(owner.node_id, ticket, self.progress[owner.node_id], time.monotonic())
+            send = write.sends[key] = Send(
+                owner.node_id, ticket, self.progress[owner.node_id], time.monotonic(), used.version.revision
+            )
             send.answer = in_thread(self.run_send, send, used, group, shard, owner, rows)
         return send
+
+    def may_be_lost(self, send):
+        return self.map.nodes[send.node_id].crash_revision >= send.map_revision
 
     def run_send(self, send, *arguments):
         self.send(*arguments)
@@ -365,24 +389,27 @@ class Node:
         """The rows of all times. Unless it is ``consistent``, the read needs no etcd, and may miss rows."""
         if consistent:
             self.call_and_wait("CurrentVersion")
-        return self.read_database(self.map, database)
+        return self.read_database(self.map, database, consistent=consistent)
 
-    def read_database(self, used, database):
+    def read_database(self, used, database, *, consistent=True):
         policy, groups = used.default_groups(database)
         if policy is None:
             raise Refusal("DATABASE_NOT_FOUND")
         if policy.incomplete:
             raise Refusal("SHARD_UNAVAILABLE")
         shards = [(group, shard) for group in groups for shard in group.shards]
-        return keep_newest(row for group, shard in shards for row in self.read_shard(used, group, shard))
+        return keep_newest(
+            row for group, shard in shards for row in self.read_shard(used, group, shard, consistent=consistent)
+        )
 
-    def read_shard(self, used, group, shard):
+    def read_shard(self, used, group, shard, *, consistent=True):
         def rank(owner):
             has_stalled = time.monotonic() - self.stalled_at.get(owner.node_id, -math.inf) < STALL_MEMORY_SECONDS
             return has_stalled, owner.damaged, used.nodes[owner.node_id].down
 
         def read_from(node_id):
-            return decode_pages(ask(used.nodes[node_id].host, "read", used.ticket(group, shard, node_id)))
+            ticket = used.ticket(group, shard, node_id, is_consistent_read=consistent)
+            return decode_pages(ask(used.nodes[node_id].host, "read", ticket))
 
         spare = [owner.node_id for owner in sorted(shard.owners, key=rank) if owner.serves]
         asked = {}
@@ -420,6 +447,7 @@ class Node:
             raise Refusal("INVALID_INPUT")
         cluster_id, epoch, node_id, shard_id, token, revision = map(int, ticket.split("."))
         request, deadline = (use, shard_id, epoch, token), time.monotonic() + SECONDS
+        is_awaited = self.choose_awaited(request)
         while True:
             if time.monotonic() > deadline:
                 raise Refusal("WAIT_TIMED_OUT")
@@ -432,9 +460,10 @@ class Node:
                 if epoch == floor["epoch"] == version.epoch:
                     if version.revision >= revision and version.generation >= floor["generation"]:
                         self.check_owner(use, shard_id, token)
+                        self.check_doubt(use, shard_id, token, revision)
                         if use in ("export", *EXCLUSIVE):
                             self.store_floor(floor | {"generation": version.generation})
-                        if not any(must_wait(request, other) for other in self.running):
+                        if not any(must_wait(request, other) for other in filter(is_awaited, self.running)):
                             self.running.append(request)
                             break
                     self.lock.wait(1)
@@ -444,7 +473,7 @@ class Node:
             yield shard_id
         finally:
             with self.lock:
-                self.running.remove(request)
+                self.running = [other for other in self.running if other is not request]
                 self.lock.notify_all()
 
     def settle_epoch(self, floor, epoch):
@@ -466,6 +495,13 @@ class Node:
         }
         if not conditions[use]:
             raise Refusal("STALE_ROUTE")
+
+    def check_doubt(self, use, shard_id, token, revision):
+        """This node knows none."""
+
+    def choose_awaited(self, _request):
+        """Returns a test for the running requests that can hold up this one."""
+        return lambda _other: True
 
     def store_floor(self, floor):
         self.replace_file("floor", floor)

@@ -265,6 +265,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         NodeStarts,
         node_id=ids,
         count=ids,
+        start_id=ids,
         doubts=_optional(
             st.builds(
                 DoubtReport,

@@ -22,7 +22,7 @@ from etcdmeta.commands.damage import (
 )
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
 from etcdmeta.commands.deletion import BeginDeletion, FinishDeletion
-from etcdmeta.commands.doubts import ReportDoubts
+from etcdmeta.commands.doubts import RecordStart, ReportDoubts
 from etcdmeta.commands.drops import ConfirmDrops
 from etcdmeta.commands.file_check import AnswerFileCheck, RequestFileCheck
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
@@ -134,6 +134,7 @@ BASE: tuple[Command, ...] = (
     RaiseStartCount(node_id=1, count=2),
     CountWithoutPush(node_id=1, count=1),
     ReportDoubts(node_id=1, shards=(1,), pulls=((2, (1,)),)),
+    RecordStart(node_id=1, start_id=7),
     RequestVerification(node_id=1, shard_ids=(1,)),
     DiscardShardFiles(shard_id=910, node_id=1, epoch=1),
     CreatePolicy(database="metrics", name="long", duration=Duration(0), replicas=1, group_duration=Duration(HOUR)),
@@ -484,6 +485,7 @@ BATCHES: tuple[tuple[Command, ...], ...] = (
         RaiseStartCount(node_id=1, count=3),
         CountWithoutPush(node_id=1, count=2),
         ReportDoubts(node_id=1, has_all_shards=True),
+        RecordStart(node_id=1, start_id=8, stopped_id=7),
         RequestVerification(node_id=1, shard_ids=(2,)),
     ),
     (

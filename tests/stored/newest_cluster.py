@@ -16,7 +16,7 @@ from etcdmeta.commands.damage import (
     ReportHealingProblem,
 )
 from etcdmeta.commands.deletion import BeginDeletion
-from etcdmeta.commands.doubts import ReportDoubts
+from etcdmeta.commands.doubts import RecordStart, ReportDoubts
 from etcdmeta.commands.drops import ConfirmDrops
 from etcdmeta.commands.file_check import AnswerFileCheck, RequestFileCheck
 from etcdmeta.commands.hold import ReportFiles, ReportMerge
@@ -143,6 +143,7 @@ def _verify_shards(store):
     answer = {"answered_revision": 8, "written_since": NOW, "written_shards": (1,)}
     doubts = {"has_all_shards": True, "shards": (1,), "pulls": ((1, (1,)),), "problem": "no answer"}
     store.execute(ReportDoubts(node_id=2, epoch=1, **doubts, **question, **answer))
+    store.execute(RecordStart(node_id=2, start_id=2**63 + 5))
     store.execute(RequestVerification(node_id=1, shard_ids=(1, 2)))
     difference, problem = (1, NOW, 2, 900, 0, ""), (2, NOW, 2, 0, 5, "rows without a checksum differ")
     counts = {"done": 2, "compared_rows": 5000, "sent_rows": 900}

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 
+from etcdmeta.copies.context import DoubtKeeper
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import find_count_without_push
 from etcdmeta.replication.marks import shorten_reason
@@ -20,6 +21,7 @@ class RemoteGate:
     """For a database that reports no damage."""
 
     node_id: int
+    doubt_keeper: DoubtKeeper | None = None
 
     def drop(self, shard_id: int) -> AbstractAsyncContextManager[int]:
         return nullcontext(shard_id)
@@ -28,8 +30,9 @@ class RemoteGate:
 class RemoteDamageGate:
     """A thread-safe `DamageGate` for one stream. The database stores its damage, and lists it for the next."""
 
-    def __init__(self, node_id: int) -> None:
+    def __init__(self, node_id: int, doubt_keeper: DoubtKeeper | None = None) -> None:
         self.node_id = node_id
+        self.doubt_keeper = doubt_keeper
         self._lock = threading.Lock()
         self._reasons: dict[int, str] = {}
         self._reported_since_task: set[int] = set()
@@ -55,7 +58,7 @@ class RemoteDamageGate:
         return self._ending_damage(shard_id)
 
     def has_missed_a_start(self, snapshot: Snapshot) -> bool:  # noqa: ARG002 - required by DamageGate
-        """The agent does not have the database's disk, so it cannot tell an older image of it."""
+        """The agent does not have the database's disk, so only `RemoteDoubts` deals with older images of it."""
         return False
 
     def count_start(self, snapshot: Snapshot) -> int:

@@ -90,11 +90,11 @@ class RemoteTransfer(ShardTransfer):
 
     def raise_floor(self) -> None:
         """For `DropConfirmation`. Blocks until the task or its stream has ended."""
-        result = self._open(self._make_drop(NO_SHARD)).result
-        while not wait([result], _CHECK_SECONDS).done:
-            if not self.is_connected:
-                raise StoreClosed("the stream of tasks has ended")
-        _check(result.result())
+        self._run_in_this_thread(self._make_drop(NO_SHARD))
+
+    def list_written(self, since: int) -> set[int]:
+        """For `RemoteDoubts`. Blocks until the task or its stream has ended."""
+        return set(self._run_in_this_thread(pb.Task(list_written=pb.Task.ListWritten(since=since))).shard_ids)
 
     async def shards(self) -> Collection[int]:
         return list((await self._run(pb.Task(list_shards=pb.Task.ListShards()))).shard_ids)
@@ -139,6 +139,13 @@ class RemoteTransfer(ShardTransfer):
         if self.is_connected:
             self._send(task)
         return opened
+
+    def _run_in_this_thread(self, task: pb.Task) -> pb.FinishTaskRequest:
+        result = self._open(task).result
+        while not wait([result], _CHECK_SECONDS).done:
+            if not self.is_connected:
+                raise StoreClosed("the stream of tasks has ended")
+        return _check(result.result())
 
     async def _run(
         self, task: pb.Task, job: CopyJob | None = None, progress: ShareProgress | None = None

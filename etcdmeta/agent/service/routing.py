@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 from etcdmeta.agent.limits import Limits
 from etcdmeta.agent.service.dispatcher import Call
+from etcdmeta.agent.service.remote_doubts import MapDoubts, parse_start
+from etcdmeta.agent.service.shard_map import encode_update, map_version
 from etcdmeta.agent.service.watchcache import WatchCache
 from etcdmeta.commands.base import check_reason
 from etcdmeta.commands.replication import Mark
@@ -19,7 +22,6 @@ from etcdmeta.replication.groups import create_group
 from etcdmeta.replication.marks import commit_marks, find_objector
 from etcdmeta.replication.tickets import require_trusted
 from etcdmeta.rpc.pb import node_pb2 as pb
-from etcdmeta.rpc.shard_map import encode_update, map_version
 from etcdmeta.store import MetaStore
 from etcdmeta.store.local_cache import is_other_history
 from etcdmeta.threads import Threads
@@ -31,16 +33,24 @@ _MAX_ENCODING_THREADS = 4
 class RoutingMethods:
     """Implements these methods for one agent. Belongs to its event loop."""
 
-    def __init__(self, store: MetaStore, watch_cache: WatchCache, limits: Limits) -> None:
+    def __init__(
+        self,
+        store: MetaStore,
+        watch_cache: WatchCache,
+        limits: Limits,
+        follow_doubts: Callable[[Call, pb.Start], MapDoubts],
+    ) -> None:
+        self._follow_doubts = follow_doubts
         self._store = store
         self._watch_cache = watch_cache
         self._limits = limits
         self._whole_maps = 0
         self._encoders = Threads("shard-map", _MAX_ENCODING_THREADS)
 
-    async def watch_shard_map(self, call: Call, _: pb.WatchShardMapRequest) -> None:
+    async def watch_shard_map(self, call: Call, request: pb.WatchShardMapRequest) -> None:
         """Each update leads to the newest snapshot, so a slow client skips versions and needs no queue."""
         cache, sent, sent_offset, sent_at = self._watch_cache, None, 0, 0.0
+        doubts = None if (start := parse_start(request)) is None else self._follow_doubts(call, start)
         while True:
             snapshot, offset = cache.latest()
             if snapshot is sent and time.monotonic() - sent_at < self._limits.heartbeat * 0.75:
@@ -52,6 +62,8 @@ class RoutingMethods:
             elif snapshot is not sent:
                 await self._send_entries(call, sent, snapshot, cache.log.groups_after(sent_offset))
             last = pb.ShardMapUpdate(version=map_version(snapshot), held=snapshot.is_held, freshness=cache.freshness())
+            if doubts is not None:
+                last.doubts.CopyFrom(await self._encoders.run(doubts.describe, snapshot))
             try:
                 require_trusted(snapshot)
             except ClusterProblem as problem:

@@ -66,8 +66,8 @@ class AgentServer:
         streaming = self._streaming = StreamingMethods(cache, freshness_check, store.keyspace, limits)
         unary = UnaryMethods(store, cache, freshness_check, info)
         node_keys = NodeKeys(store, info, certificates)
-        routing = RoutingMethods(store, cache, limits)
         tasks = TaskMethods(store, cache, info, certificates)
+        routing = RoutingMethods(store, cache, limits, tasks.follow_doubts)
         methods: dict[str, Method] = {
             "Fetch": streaming.fetch,
             "Watch": streaming.watch,

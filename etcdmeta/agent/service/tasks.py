@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from etcdmeta.agent.service.dispatcher import Call
 from etcdmeta.agent.service.node_keys import is_own_process
+from etcdmeta.agent.service.remote_doubts import MapDoubts, RemoteDoubts, StartRecording, parse_start
 from etcdmeta.agent.service.remote_gate import RemoteDamageGate, RemoteGate
 from etcdmeta.agent.service.remote_transfer import OpenTask, RemoteTransfer
 from etcdmeta.agent.service.watchcache import WatchCache
@@ -53,8 +54,13 @@ class TaskMethods:
         """That of the open stream."""
         self._damage_gate: RemoteDamageGate | None = None
         """That of the open stream, if the database can salvage."""
+        self._keeper: RemoteDoubts | None = None
+        """That of the open stream, if the database knows doubt."""
         self._copying: Copying | None = None
         """That of the latest stream."""
+
+    def follow_doubts(self, call: Call, start: pb.Start) -> MapDoubts:
+        return MapDoubts(self._identify(call), start, lambda: self._keeper)
 
     async def create_floor(self, call: Call, request: pb.CreateFloorRequest) -> pb.Floor:
         """The gate is recorded only by `watch_tasks`, when the database has stored the floor."""
@@ -75,7 +81,7 @@ class TaskMethods:
     async def watch_tasks(self, call: Call, request: pb.WatchTasksRequest) -> None:
         node_id, (at_once, grace) = self._identify(call), _parse_options(request)
         _check_declarations(request)
-        verify_every = _parse_period(request)
+        verify_every, start = _parse_period(request), parse_start(request)
         floor = Floor(*(getattr(request.floor, name) for name in Floor._fields))
         check_identity(floor, self._store.latest(), node_id, _FLOOR_NAME)
         self._require_no_stream()
@@ -90,15 +96,16 @@ class TaskMethods:
         transfer = RemoteTransfer(
             self._store, node_id, send, can_share=request.can_share, can_measure=request.can_measure
         )
-        damage_gate = RemoteDamageGate(node_id) if request.can_salvage else None
+        keeper = None if start is None else RemoteDoubts(self._store, node_id, start, transfer)
+        damage_gate = RemoteDamageGate(node_id, keeper) if request.can_salvage else None
         if damage_gate is not None:
             _add_damage(damage_gate, request.damaged)
         copying = Copying(
             self._store,
             node_id,
             transfer,
-            gate=damage_gate or RemoteGate(node_id),
-            fence=self._info.fence,
+            gate=damage_gate or RemoteGate(node_id, keeper),
+            fence=self._info.fence if keeper is None else lambda: keeper.guard(self._info.fence()),
             at_once=at_once,
             grace=None if grace == math.inf else grace,
             look_every=min(DROP_INTERVAL_SECONDS, max(_CHECK_SECONDS, grace)),
@@ -106,18 +113,22 @@ class TaskMethods:
             grace_file=self._info.grace_file,
         )
         drops = DropConfirmation(self._store, node_id, transfer.raise_floor)
-        self._transfer, self._damage_gate, self._copying = transfer, damage_gate, copying
+        recording = StartRecording(self._store, node_id, start, keeper, self._info.fence)
+        self._transfer, self._damage_gate, self._keeper, self._copying = transfer, damage_gate, keeper, copying
         try:
             copying.start()
             await call.write(b"")
             while copying.is_running:
                 self._watch_cache.check_open()
+                if keeper is not None and keeper.is_outdated():
+                    raise Unavailable("the tasks were chosen by outdated metadata", remedy="watch again")
                 if (task := await _next_task(outbox)) is not None:
                     await call.write(task.SerializeToString())
         finally:
-            self._transfer = self._damage_gate = None
+            self._transfer = self._damage_gate = self._keeper = None
             transfer.is_connected = False
             drops.close()
+            recording.close()
             copying.stop(timeout=0)
         raise Unavailable("the agent has stopped copying shards", remedy="watch again; its log has the cause")
 

@@ -284,12 +284,14 @@ class VerificationAnswer(_message.Message):
     def __init__(self, request: _Optional[int] = ..., done: _Optional[int] = ..., total: _Optional[int] = ..., compared_rows: _Optional[int] = ..., sent_rows: _Optional[int] = ..., is_finished: _Optional[bool] = ..., failed_shards: _Optional[_Iterable[int]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ...) -> None: ...
 
 class NodeStarts(_message.Message):
-    __slots__ = ("count", "doubts")
+    __slots__ = ("count", "doubts", "start_id")
     COUNT_FIELD_NUMBER: _ClassVar[int]
     DOUBTS_FIELD_NUMBER: _ClassVar[int]
+    START_ID_FIELD_NUMBER: _ClassVar[int]
     count: int
     doubts: DoubtReport
-    def __init__(self, count: _Optional[int] = ..., doubts: _Optional[_Union[DoubtReport, _Mapping]] = ...) -> None: ...
+    start_id: int
+    def __init__(self, count: _Optional[int] = ..., doubts: _Optional[_Union[DoubtReport, _Mapping]] = ..., start_id: _Optional[int] = ...) -> None: ...
 
 class DoubtReport(_message.Message):
     __slots__ = ("epoch", "has_all_shards", "shards", "pulls", "asked_revision", "asked_since", "asked_node_ids", "answered_revision", "written_since", "written_shards", "problem")

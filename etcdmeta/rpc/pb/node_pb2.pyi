@@ -21,13 +21,15 @@ class MapVersion(_message.Message):
     def __init__(self, cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., generation: _Optional[int] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class WatchShardMapRequest(_message.Message):
-    __slots__ = ("cluster",)
+    __slots__ = ("cluster", "start")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
     cluster: str
-    def __init__(self, cluster: _Optional[str] = ...) -> None: ...
+    start: Start
+    def __init__(self, cluster: _Optional[str] = ..., start: _Optional[_Union[Start, _Mapping]] = ...) -> None: ...
 
 class ShardMapUpdate(_message.Message):
-    __slots__ = ("replace", "nodes", "policies", "groups", "removed_policies", "removed_groups", "version", "problem", "held", "freshness")
+    __slots__ = ("replace", "nodes", "policies", "groups", "removed_policies", "removed_groups", "version", "problem", "held", "freshness", "doubts")
     REPLACE_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
     POLICIES_FIELD_NUMBER: _ClassVar[int]
@@ -38,6 +40,7 @@ class ShardMapUpdate(_message.Message):
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     FRESHNESS_FIELD_NUMBER: _ClassVar[int]
+    DOUBTS_FIELD_NUMBER: _ClassVar[int]
     replace: bool
     nodes: _containers.RepeatedCompositeFieldContainer[MapNode]
     policies: _containers.RepeatedCompositeFieldContainer[MapPolicy]
@@ -48,17 +51,24 @@ class ShardMapUpdate(_message.Message):
     problem: str
     held: bool
     freshness: _agent_pb2.Freshness
-    def __init__(self, replace: _Optional[bool] = ..., nodes: _Optional[_Iterable[_Union[MapNode, _Mapping]]] = ..., policies: _Optional[_Iterable[_Union[MapPolicy, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[MapGroup, _Mapping]]] = ..., removed_policies: _Optional[_Iterable[int]] = ..., removed_groups: _Optional[_Iterable[int]] = ..., version: _Optional[_Union[MapVersion, _Mapping]] = ..., problem: _Optional[str] = ..., held: _Optional[bool] = ..., freshness: _Optional[_Union[_agent_pb2.Freshness, _Mapping]] = ...) -> None: ...
+    doubts: Doubts
+    def __init__(self, replace: _Optional[bool] = ..., nodes: _Optional[_Iterable[_Union[MapNode, _Mapping]]] = ..., policies: _Optional[_Iterable[_Union[MapPolicy, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[MapGroup, _Mapping]]] = ..., removed_policies: _Optional[_Iterable[int]] = ..., removed_groups: _Optional[_Iterable[int]] = ..., version: _Optional[_Union[MapVersion, _Mapping]] = ..., problem: _Optional[str] = ..., held: _Optional[bool] = ..., freshness: _Optional[_Union[_agent_pb2.Freshness, _Mapping]] = ..., doubts: _Optional[_Union[Doubts, _Mapping]] = ...) -> None: ...
 
 class MapNode(_message.Message):
-    __slots__ = ("id", "host", "down")
+    __slots__ = ("id", "host", "down", "starts_revision", "live_revision", "crash_revision")
     ID_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
     DOWN_FIELD_NUMBER: _ClassVar[int]
+    STARTS_REVISION_FIELD_NUMBER: _ClassVar[int]
+    LIVE_REVISION_FIELD_NUMBER: _ClassVar[int]
+    CRASH_REVISION_FIELD_NUMBER: _ClassVar[int]
     id: int
     host: str
     down: bool
-    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., down: _Optional[bool] = ...) -> None: ...
+    starts_revision: int
+    live_revision: int
+    crash_revision: int
+    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., down: _Optional[bool] = ..., starts_revision: _Optional[int] = ..., live_revision: _Optional[int] = ..., crash_revision: _Optional[int] = ...) -> None: ...
 
 class MapPolicy(_message.Message):
     __slots__ = ("id", "database", "name", "is_default", "incomplete")
@@ -105,20 +115,22 @@ class MapShard(_message.Message):
     def __init__(self, id: _Optional[int] = ..., token: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[MapOwner, _Mapping]]] = ..., min_copies: _Optional[int] = ...) -> None: ...
 
 class MapOwner(_message.Message):
-    __slots__ = ("node_id", "serves", "takes_writes", "attempt", "damaged", "damage_accepted")
+    __slots__ = ("node_id", "serves", "takes_writes", "attempt", "damaged", "damage_accepted", "fell_behind")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     SERVES_FIELD_NUMBER: _ClassVar[int]
     TAKES_WRITES_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     DAMAGED_FIELD_NUMBER: _ClassVar[int]
     DAMAGE_ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    FELL_BEHIND_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     serves: bool
     takes_writes: bool
     attempt: int
     damaged: bool
     damage_accepted: bool
-    def __init__(self, node_id: _Optional[int] = ..., serves: _Optional[bool] = ..., takes_writes: _Optional[bool] = ..., attempt: _Optional[int] = ..., damaged: _Optional[bool] = ..., damage_accepted: _Optional[bool] = ...) -> None: ...
+    fell_behind: bool
+    def __init__(self, node_id: _Optional[int] = ..., serves: _Optional[bool] = ..., takes_writes: _Optional[bool] = ..., attempt: _Optional[int] = ..., damaged: _Optional[bool] = ..., damage_accepted: _Optional[bool] = ..., fell_behind: _Optional[bool] = ...) -> None: ...
 
 class CurrentVersionRequest(_message.Message):
     __slots__ = ("cluster",)
@@ -189,8 +201,30 @@ class CreateFloorRequest(_message.Message):
     shard_files: CreateFloorRequest.ShardFiles
     def __init__(self, cluster: _Optional[str] = ..., host: _Optional[str] = ..., shard_files: _Optional[_Union[CreateFloorRequest.ShardFiles, str]] = ...) -> None: ...
 
+class Start(_message.Message):
+    __slots__ = ("id", "stopped_id", "complete_until")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    STOPPED_ID_FIELD_NUMBER: _ClassVar[int]
+    COMPLETE_UNTIL_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    stopped_id: int
+    complete_until: int
+    def __init__(self, id: _Optional[int] = ..., stopped_id: _Optional[int] = ..., complete_until: _Optional[int] = ...) -> None: ...
+
+class Doubts(_message.Message):
+    __slots__ = ("must_pull", "may_serve", "reported_revision", "complete_until")
+    MUST_PULL_FIELD_NUMBER: _ClassVar[int]
+    MAY_SERVE_FIELD_NUMBER: _ClassVar[int]
+    REPORTED_REVISION_FIELD_NUMBER: _ClassVar[int]
+    COMPLETE_UNTIL_FIELD_NUMBER: _ClassVar[int]
+    must_pull: _containers.RepeatedScalarFieldContainer[int]
+    may_serve: _containers.RepeatedScalarFieldContainer[int]
+    reported_revision: int
+    complete_until: int
+    def __init__(self, must_pull: _Optional[_Iterable[int]] = ..., may_serve: _Optional[_Iterable[int]] = ..., reported_revision: _Optional[int] = ..., complete_until: _Optional[int] = ...) -> None: ...
+
 class WatchTasksRequest(_message.Message):
-    __slots__ = ("cluster", "floor", "copies_at_once", "grace_seconds", "can_salvage", "can_share", "damaged", "verify_every_seconds", "can_measure")
+    __slots__ = ("cluster", "floor", "copies_at_once", "grace_seconds", "can_salvage", "can_share", "damaged", "verify_every_seconds", "can_measure", "start")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     FLOOR_FIELD_NUMBER: _ClassVar[int]
     COPIES_AT_ONCE_FIELD_NUMBER: _ClassVar[int]
@@ -200,6 +234,7 @@ class WatchTasksRequest(_message.Message):
     DAMAGED_FIELD_NUMBER: _ClassVar[int]
     VERIFY_EVERY_SECONDS_FIELD_NUMBER: _ClassVar[int]
     CAN_MEASURE_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     floor: Floor
     copies_at_once: int
@@ -209,7 +244,8 @@ class WatchTasksRequest(_message.Message):
     damaged: _containers.RepeatedCompositeFieldContainer[Damage]
     verify_every_seconds: float
     can_measure: bool
-    def __init__(self, cluster: _Optional[str] = ..., floor: _Optional[_Union[Floor, _Mapping]] = ..., copies_at_once: _Optional[int] = ..., grace_seconds: _Optional[float] = ..., can_salvage: _Optional[bool] = ..., can_share: _Optional[bool] = ..., damaged: _Optional[_Iterable[_Union[Damage, _Mapping]]] = ..., verify_every_seconds: _Optional[float] = ..., can_measure: _Optional[bool] = ...) -> None: ...
+    start: Start
+    def __init__(self, cluster: _Optional[str] = ..., floor: _Optional[_Union[Floor, _Mapping]] = ..., copies_at_once: _Optional[int] = ..., grace_seconds: _Optional[float] = ..., can_salvage: _Optional[bool] = ..., can_share: _Optional[bool] = ..., damaged: _Optional[_Iterable[_Union[Damage, _Mapping]]] = ..., verify_every_seconds: _Optional[float] = ..., can_measure: _Optional[bool] = ..., start: _Optional[_Union[Start, _Mapping]] = ...) -> None: ...
 
 class Damage(_message.Message):
     __slots__ = ("shard_id", "reason")
@@ -220,7 +256,7 @@ class Damage(_message.Message):
     def __init__(self, shard_id: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("id", "copy", "drop", "list_shards", "cancel", "salvage", "share", "measure_shards")
+    __slots__ = ("id", "copy", "drop", "list_shards", "cancel", "salvage", "share", "measure_shards", "list_written")
     class Copy(_message.Message):
         __slots__ = ("shard_id", "source_id", "source_host", "ticket")
         SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -275,6 +311,11 @@ class Task(_message.Message):
         send_to: _containers.RepeatedCompositeFieldContainer[Task.Share.Owner]
         is_requested: bool
         def __init__(self, shard_id: _Optional[int] = ..., compare_with: _Optional[_Iterable[_Union[Task.Share.Owner, _Mapping]]] = ..., send_to: _Optional[_Iterable[_Union[Task.Share.Owner, _Mapping]]] = ..., is_requested: _Optional[bool] = ...) -> None: ...
+    class ListWritten(_message.Message):
+        __slots__ = ("since",)
+        SINCE_FIELD_NUMBER: _ClassVar[int]
+        since: int
+        def __init__(self, since: _Optional[int] = ...) -> None: ...
     ID_FIELD_NUMBER: _ClassVar[int]
     COPY_FIELD_NUMBER: _ClassVar[int]
     DROP_FIELD_NUMBER: _ClassVar[int]
@@ -283,6 +324,7 @@ class Task(_message.Message):
     SALVAGE_FIELD_NUMBER: _ClassVar[int]
     SHARE_FIELD_NUMBER: _ClassVar[int]
     MEASURE_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    LIST_WRITTEN_FIELD_NUMBER: _ClassVar[int]
     id: int
     copy: Task.Copy
     drop: Task.Drop
@@ -291,7 +333,8 @@ class Task(_message.Message):
     salvage: Task.Salvage
     share: Task.Share
     measure_shards: Task.MeasureShards
-    def __init__(self, id: _Optional[int] = ..., copy: _Optional[_Union[Task.Copy, _Mapping]] = ..., drop: _Optional[_Union[Task.Drop, _Mapping]] = ..., list_shards: _Optional[_Union[Task.ListShards, _Mapping]] = ..., cancel: _Optional[_Union[Task.Cancel, _Mapping]] = ..., salvage: _Optional[_Union[Task.Salvage, _Mapping]] = ..., share: _Optional[_Union[Task.Share, _Mapping]] = ..., measure_shards: _Optional[_Union[Task.MeasureShards, _Mapping]] = ...) -> None: ...
+    list_written: Task.ListWritten
+    def __init__(self, id: _Optional[int] = ..., copy: _Optional[_Union[Task.Copy, _Mapping]] = ..., drop: _Optional[_Union[Task.Drop, _Mapping]] = ..., list_shards: _Optional[_Union[Task.ListShards, _Mapping]] = ..., cancel: _Optional[_Union[Task.Cancel, _Mapping]] = ..., salvage: _Optional[_Union[Task.Salvage, _Mapping]] = ..., share: _Optional[_Union[Task.Share, _Mapping]] = ..., measure_shards: _Optional[_Union[Task.MeasureShards, _Mapping]] = ..., list_written: _Optional[_Union[Task.ListWritten, _Mapping]] = ...) -> None: ...
 
 class ReportProgressRequest(_message.Message):
     __slots__ = ("cluster", "task_id", "bytes_done", "bytes_total", "rows_done")

@@ -8,6 +8,7 @@ from itertools import starmap
 
 from etcdmeta.commands.base import find_unreadable_keys
 from etcdmeta.model.changed_groups import find_groups_of_changed_policies
+from etcdmeta.model.doubts import find_report
 from etcdmeta.model.entities import ShardOwner, find_min_copies
 from etcdmeta.model.names import text_to_bytes
 from etcdmeta.model.snapshot import Snapshot
@@ -15,6 +16,7 @@ from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.tables import Tables
 from etcdmeta.records import keys
 from etcdmeta.records.codec import parse_group, summarise_group
+from etcdmeta.replication.tickets import find_count_revision, find_return_revision
 from etcdmeta.rpc.pb import node_pb2 as pb
 
 
@@ -46,7 +48,9 @@ def _changed_entries(before: Snapshot | None, after: Snapshot, groups: set[int] 
     old, new = Tables() if before is None else before.tables, after.tables
     if before is None:
         yield pb.ShardMapUpdate(replace=True)
-    for node_id in {*new.nodes.keys_that_differ(old.nodes), *new.liveness.keys_that_differ(old.liveness)}:
+    node_ids = {*new.nodes.keys_that_differ(old.nodes), *new.liveness.keys_that_differ(old.liveness)}
+    counted = {*new.starts.keys_that_differ(old.starts), *new.verifications.keys_that_differ(old.verifications)}
+    for node_id in node_ids | counted:
         node = _node(after, node_id)
         if before is None or node != _node(before, node_id):
             yield pb.ShardMapUpdate(nodes=[node])
@@ -71,7 +75,15 @@ def _replicas(snapshot: Snapshot, database_id: int, policy_id: int) -> int:
 def _node(snapshot: Snapshot, node_id: int) -> pb.MapNode:
     node = snapshot.find_node(node_id)
     host = "" if node is None else text_to_bytes(node.host).decode(errors="replace")
-    return pb.MapNode(id=node_id, host=host, down=snapshot.is_live(node_id) is False)
+    report = find_report(snapshot, node_id)
+    return pb.MapNode(
+        id=node_id,
+        host=host,
+        down=snapshot.is_live(node_id) is False,
+        starts_revision=find_count_revision(snapshot, node_id),
+        live_revision=find_return_revision(snapshot, node_id),
+        crash_revision=0 if report is None else report.asked_revision,
+    )
 
 
 def _policies(snapshot: Snapshot | None, database_id: int) -> dict[int, pb.MapPolicy]:
@@ -135,4 +147,5 @@ def _owner(
         attempt=attempt,
         damaged=is_damaged,
         damage_accepted=is_accepted,
+        fell_behind=owner.has_fallen_behind,
     )
