@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from etcdmeta.admin.maintenance import OnWait
 from etcdmeta.admin.operator import Operator
-from etcdmeta.copies.shard_copies import ShardCopies, find_obstacle
+from etcdmeta.copies.shard_copies import ShardCopies, find_obstacle, find_pulling
 from etcdmeta.errors import WaitTimedOut
 from etcdmeta.model.catch_up import NoCatchUp, find_backlog, find_catch_up_obstacle
 from etcdmeta.model.damage import must_step_back
@@ -52,6 +52,15 @@ class HealingWait:
         self._activities: dict[int, _Activity] = {}
         self._stalled_nodes: set[int] = set()
         self._patience = 0.0
+
+    def wait_for_pulls(self, snapshot: Snapshot, shards: Collection[ShardCopies], patience: float) -> Snapshot:
+        """Gives the copies in doubt time to pull. Returns the snapshot in which they have, or the last one."""
+        deadline, snapshots = time.monotonic() + patience, self._operator.watch_snapshots()
+        while (shards := [shard for shard in shards if find_pulling(snapshot, shard)]) and time.monotonic() < deadline:
+            if (newer := next(snapshots, None)) is None:
+                break
+            snapshot = newer
+        return snapshot
 
     def wait_for_reports(self, failed: Mapping[int, ShardCopies], patience: float) -> None:
         """Gives the owners time to record damage. ``failed``: the shards as they were before their comparison."""

@@ -227,6 +227,7 @@ class _Run:
         """Returns why some of the shards are not verified. It also waits for their damaged copies to heal."""
         for shard_ids in self._unshared_leftovers.values():
             shard_ids.difference_update(shards)  # Only the last round of a shard counts.
+        snapshot = self._healings.wait_for_pulls(snapshot, shards.values(), self._patience)
         obstacles = {i: obstacle for i, shard in shards.items() if (obstacle := find_obstacle(snapshot, shard))}
         holders = _find_holders(snapshot, {i: shard for i, shard in shards.items() if i not in obstacles})
         inquiries = [_Inquiry(self._operator, node_id, ids) for node_id, ids in sorted(holders.items())]

@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 
 class FileChecking(NodeJob):
-    """Has the database look at its files. `Healing` reports the damage, and the answer waits for that."""
+    """Has the database look at its files. The answer waits until the node has reported its damage and its doubts."""
 
     NAME = "checking the files"
 
@@ -45,7 +45,7 @@ class FileChecking(NodeJob):
             self._unsent = AnswerFileCheck(node_id=context.node_id, request=request, problem=problem)
             self._unsent_epoch = epoch
             return Sleep(0)
-        if await self._context.threads.run(self._has_unreported_damage, snapshot):
+        if self._has_unreported_doubts() or await self._context.threads.run(self._has_unreported_damage, snapshot):
             return Sleep(context.times.check, rest=context.times.check / 10)
         await self._context.threads.run(context.commits.execute, self._unsent)
         self._unsent = None
@@ -78,6 +78,10 @@ class FileChecking(NodeJob):
     def _list_intact_copies(self, snapshot: Snapshot) -> list[int]:
         owned = snapshot.shards_of(self._context.node_id)
         return [shard.id for _, shard, owner in owned if owner.has_intact_copy]
+
+    def _has_unreported_doubts(self) -> bool:
+        keeper = self._context.doubt_keeper
+        return keeper is not None and keeper.doubts.reported_at is None
 
     def _has_unreported_damage(self, snapshot: Snapshot) -> bool:
         """Whether the metadata calls a copy intact although the gate knows better."""

@@ -12,6 +12,7 @@ from etcdmeta.copies.cancellation import cancel_once
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.sharing import ShareOutcome, ShareResult, Sharing
 from etcdmeta.errors import EtcdMetaError
+from etcdmeta.model.doubted_shards import list_pulling
 from etcdmeta.model.entities import DataLoss, Shard
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
@@ -54,7 +55,7 @@ class HandOver:
             has_new_loss = bool(shard.data_losses) and shard.data_losses[-1] != self._answered_losses.get(shard_id)
             if has_new_loss or shard_id in due:
                 liveness = tuple(snapshot.is_live(owner.node_id) for owner in shard.owners)
-                chosen[shard_id] = hash((shard, liveness, shard_id in due))
+                chosen[shard_id] = hash((shard, liveness, *list_pulling(snapshot, shard), shard_id in due))
         return chosen
 
     def forget_others(self, shard_ids: Collection[int], chosen: Collection[int]) -> None:

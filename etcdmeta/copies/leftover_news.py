@@ -12,6 +12,7 @@ from etcdmeta.copies.file_inventory import is_restore_news
 from etcdmeta.copies.job import Urgency
 from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.plans import MovePlan
+from etcdmeta.model.starts_record import NodeStarts
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.pb.views_pb2 import ShardIdsView
 from etcdmeta.store.listeners import Publication
@@ -80,7 +81,10 @@ class LeftoverNews:
             return self._note_owners(change, news)
         is_group_removed = kind is RecordKind.GROUP and change.action == "removed"
         has_node_returned = kind is RecordKind.LIVENESS and change.action == "created"
-        return Urgency.USUAL if is_group_removed or (has_node_returned and self.watched) else Urgency.NONE
+        may_allow_hand_over = self.watched and (
+            has_node_returned or (kind is RecordKind.STARTS and _had_doubts(change))
+        )
+        return Urgency.USUAL if is_group_removed or may_allow_hand_over else Urgency.NONE
 
     def _is_by_operator(self, change: Change) -> bool:
         kind, ids = change.ref
@@ -113,6 +117,11 @@ class LeftoverNews:
 def _list_live_shards(group_value: bytes) -> Sequence[int]:
     group = ShardIdsView.FromString(group_value)
     return () if group.HasField("deleted_at") else group.shards.ids
+
+
+def _had_doubts(change: Change) -> bool:
+    before = change.before
+    return isinstance(before, NodeStarts) and before.doubts is not None and before.doubts.has_doubts
 
 
 def _has_new_requests(change: Change) -> bool:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
+from etcdmeta.model.doubted_shards import describe_pulling, list_pulling
+from etcdmeta.model.doubts import find_reported_pulls
 from etcdmeta.model.moves import describe_down
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
@@ -100,4 +102,12 @@ def find_obstacle(snapshot: Snapshot, shard: ShardCopies) -> str:
             return describe_down(snapshot, copy.node_id)
         if copy.damage:
             return f"the copy on node {copy.node_id} is damaged: {copy.damage}"
-    return ""
+    return describe_pulling(shard.id, pulling) if (pulling := find_pulling(snapshot, shard)) else ""
+
+
+def find_pulling(snapshot: Snapshot, shard: ShardCopies) -> list[int]:
+    """See `list_pulling`. It makes a model only of a shard that is reported in doubt."""
+    if all(find_reported_pulls(snapshot, shard.id, copy.node_id) is None for copy in shard.copies):
+        return []
+    found = snapshot.find_shard(shard.id)
+    return [] if found is None else list_pulling(snapshot, found)

@@ -15,6 +15,7 @@ from etcdmeta.copies.pace import CountWrites, Pace
 from etcdmeta.copies.stalls import StallWatch
 from etcdmeta.copies.times import DEFAULT_TIMES, CopyTimes
 from etcdmeta.errors import EtcdMetaError, Refused, ShardUnavailable, StoreClosed
+from etcdmeta.model.doubted_shards import describe_pulling, list_pulling
 from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.files_after_restore_rules import was_restored
 from etcdmeta.model.moves import describe_down, find_live_shard
@@ -159,6 +160,8 @@ class Sharing:
                 raise ShardUnavailable(describe_down(snapshot, owner.node_id))
             if owner.serves and owner.damage:
                 raise ShardUnavailable(f"the copy on node {owner.node_id} is damaged: {owner.damage}")
+        if pulling := [node_id for node_id in list_pulling(snapshot, shard) if node_id != self._node_id]:
+            raise ShardUnavailable(describe_pulling(shard_id, pulling))
         destinations = {owner: make_destination(snapshot, group, shard, owner.node_id) for owner in others}
         serving = tuple(to for owner, to in destinations.items() if owner.serves)
         return ShareJob(shard_id, serving, tuple(destinations.values()), is_requested, on_progress)

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 
 from etcdmeta.copies.job import Urgency
 from etcdmeta.copies.verification_schedule import VerificationSchedule
+from etcdmeta.model.doubts import find_report, list_reports
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.tables import PolicyChildRow
 from etcdmeta.model.verification_results import find_current_record
@@ -58,7 +59,7 @@ class VerificationNews:
         reporters = _list_changed_nodes(publication, RecordKind.LIVENESS)
         if any(_describe_state(previous, node) != _describe_state(publication.snapshot, node) for node in reporters):
             return True
-        return bool(_find_started_nodes(previous, publication))
+        return bool(_find_started_nodes(previous, publication) or _find_doubting_nodes(previous, publication))
 
     async def load(self, snapshot: Snapshot) -> None:
         """Begins with a new schedule, as after a start of the node."""
@@ -94,13 +95,15 @@ class VerificationNews:
         for before, after in _find_changed_groups(old, publication):
             self.schedule.update_group(before, after, now)
         started = _find_started_nodes(old, publication) - {self._node_id}
-        returned = _find_returned_nodes(old, publication)
+        returned = _find_returned_nodes(old, publication) | _find_doubting_nodes(old, publication)
         if started:
             self.schedule.note_starts(started, now)
         if started or returned:
             self.schedule.note_returns(started | returned)
         if returned or _may_skip_changes(publication) or _find_kinds(publication) & _KINDS_WITH_OBSTACLES:
             self.schedule.resume()
+        elif RecordKind.LIVENESS in _find_kinds(publication) and any(list_reports(new)):
+            self.schedule.resume()  # A copy in doubt does not wait for a marked owner that has gone down.
         self.snapshot = new
 
 
@@ -153,6 +156,17 @@ def _find_returned_nodes(old: Snapshot, publication: Publication) -> set[int]:
     else:
         changed = _list_changed_nodes(publication, RecordKind.LIVENESS)
     return {node_id for node_id in changed if new.is_live(node_id) and not old.is_live(node_id)}
+
+
+def _find_doubting_nodes(old: Snapshot, publication: Publication) -> set[int]:
+    """The nodes whose reports have changed, and have or had copies in doubt."""
+    new = publication.snapshot
+    if _may_skip_changes(publication):
+        changed = new.tables.starts.keys_that_differ(old.tables.starts)
+    else:
+        changed = _list_changed_nodes(publication, RecordKind.STARTS)
+    reports = ((node_id, find_report(snapshot, node_id)) for node_id in changed for snapshot in (old, new))
+    return {node_id for node_id, report in reports if report is not None and report.has_doubts}
 
 
 def _list_changed_nodes(publication: Publication, kind: RecordKind) -> list[int]:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from etcdmeta.errors import RecordUnreadable
 from etcdmeta.model.capabilities import Impairment
-from etcdmeta.model.doubts import list_sources
+from etcdmeta.model.doubts import find_report, list_sources, must_pull_first
 from etcdmeta.model.entities import Node, Shard, ShardOwner
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -135,7 +135,7 @@ def is_left_to_plan(snapshot: Snapshot, shard_id: int, owner: ShardOwner) -> boo
 
 
 class CatchUpBacklog(NamedTuple):
-    """The shards that a node has served, and serves again only after it has caught up.
+    """The shards that a node has served, and serves again only after it has caught up, or pulled.
 
     - ``awaited``: the ids of those that need only time.
     - ``blocked``: the ids of the others, by words that complete "has not caught up, because …".
@@ -165,6 +165,11 @@ def find_backlog(snapshot: Snapshot, node_id: int) -> CatchUpBacklog:
                 blocked.setdefault(obstacle, set()).add(shard.id)
             else:
                 awaited.add(shard.id)
+    if (report := find_report(snapshot, node_id)) is not None and report.has_doubts:
+        owned = snapshot.shards_of(node_id)
+        awaited.update(
+            shard.id for _, shard, owner in owned if not owner.damage and must_pull_first(snapshot, shard, owner)
+        )
     return CatchUpBacklog(frozenset(awaited), blocked, frozenset(activity))
 
 

@@ -5,10 +5,11 @@ Everything here is calculated from one snapshot and the current time.
 - An owner **serves** a shard if its status is active or leaving and its node is live. If the node never reported its
   liveness, only the status counts. A damaged owner does not count, even while it answers the reads that it can.
   Neither does one whose node cannot serve reads; see `NodeCapabilities`. One whose disk is full does: it can be read.
+  A copy in doubt that must pull first does not serve, but takes writes.
 - **Health** (`Health`, the worst applicable value): `unavailable`, no owner serves the shard; `unknown`, the snapshot
   is older than the caller accepts; `degraded`, fewer owners serve it than the retention policy requires, not counting
-  those that take no writes, or one is damaged; `orphan`, an owner's node was removed; `surplus`, more owners serve it
-  than required, and none is leaving; `ok`.
+  those that take no writes, or one is damaged or in doubt; `orphan`, an owner's node was removed; `surplus`, more
+  owners serve it than required, and none is leaving; `ok`.
 - A degraded shard is **unwritable** if fewer owners serve it and take writes than a write needs by default.
 - **Heat** (`Heat`): `hot`, the shard group accepts points with the current time; `warm`, it will do so later;
   `expiring`, it expires within the duration of one shard group; `cold`, none of these.
@@ -27,6 +28,7 @@ from typing import NamedTuple, Protocol
 
 from etcdmeta.model.capabilities import Impairment, NodeCapabilities, derive_capabilities, impairment_of
 from etcdmeta.model.catch_up import NO_ANSWER, is_unwanted_copy
+from etcdmeta.model.doubts import Doubt, find_doubt, list_reports
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import (
     CopyProgress,
@@ -41,7 +43,7 @@ from etcdmeta.model.entities import (
     Zone,
     find_min_copies,
 )
-from etcdmeta.model.names import format_size, pluralize
+from etcdmeta.model.names import format_size, name_nodes, pluralize
 from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, NodeState, OwnerStatus
@@ -53,6 +55,8 @@ CATCHING_UP = "catching-up"
 """What is shown in place of the status of an owner that has missed writes; see `can_catch_up`."""
 DAMAGED = "damaged"
 """What is shown in place of the status of an owner whose node has found its copy damaged, until that has healed."""
+IN_DOUBT = "in-doubt"
+"""What is shown in place of the status of an owner that must pull first; see `etcdmeta.model.doubts`."""
 
 
 class Health(StrEnum):
@@ -132,6 +136,9 @@ class OwnerDetails(NamedTuple):
     `can_catch_up`; false also for a first copy to a node that is being emptied. ``database_problem``: set if its node
     is down because of its database. ``storage_problem``: the worst one that its node reports, unless the node is down.
     ``capabilities``: what its node can do now. ``misplaced``: its node does not match the policy's node selector.
+
+    For a copy in doubt on a node that is up, ``pulls_from`` and ``awaits`` are the sources and the absent owners of its
+    `Doubt`. ``pull_problem``: why a pull of its node fails, if this copy must pull first.
     """
 
     record: ShardOwner
@@ -145,6 +152,14 @@ class OwnerDetails(NamedTuple):
     storage_problem: StorageProblem | None = None
     capabilities: NodeCapabilities = NodeCapabilities()
     misplaced: bool = False
+    pulls_from: tuple[int, ...] = ()
+    awaits: tuple[int, ...] = ()
+    pull_problem: str = ""
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Also true if it serves, because it awaits only absent owners."""
+        return bool(self.pulls_from or self.awaits)
 
     @property
     def impairment(self) -> Impairment | None:
@@ -180,9 +195,11 @@ class OwnerDetails(NamedTuple):
 
     @property
     def shown_status(self) -> str:
-        """The status, or `DAMAGED`, or `CATCHING_UP`."""
+        """The status, or `DAMAGED`, `IN_DOUBT` or `CATCHING_UP`."""
         if self.record.damage:
             return DAMAGED
+        if self.pulls_from:
+            return IN_DOUBT
         return CATCHING_UP if self.catching_up else str(self.status)
 
     @property
@@ -344,6 +361,7 @@ class ShardStatusBuilder:
     - ``down_databases``: the result of `Snapshot.down_databases`.
     - ``storage_problems``: the result of `Snapshot.all_storage_problems`.
     - ``capabilities``: `Snapshot.capabilities`. Without it, they follow from the other arguments.
+    - ``doubts``: the snapshot. Without it, no copy is in doubt.
     """
 
     def __init__(
@@ -356,6 +374,7 @@ class ShardStatusBuilder:
         down_databases: Sequence[Liveness] = (),
         storage_problems: Mapping[int, Sequence[StorageProblem]] = MappingProxyType({}),
         capabilities: Callable[[int], NodeCapabilities] | None = None,
+        doubts: Snapshot | None = None,
     ) -> None:
         self._reports = reports
         self._nodes = nodes
@@ -371,6 +390,10 @@ class ShardStatusBuilder:
         self._target_zones: dict[Unmatched, set[Zone]] = {}
         self.availability = {node_id: self._find_availability(node) for node_id, node in nodes.items()}
         self._capabilities_of = capabilities or self._derive_capabilities
+        self._doubts = doubts
+        reported = () if doubts is None else list_reports(doubts)
+        self.doubt_reports = {node: report for node, report in reported if self.availability.get(node) in _MAY_BE_UP}
+        """Of the nodes that are up, and have copies in doubt."""
 
     @classmethod
     def of(cls, snapshot: Snapshot, now: int, *, stale: bool = False) -> ShardStatusBuilder:
@@ -384,6 +407,7 @@ class ShardStatusBuilder:
             down_databases=snapshot.down_databases(),
             storage_problems=snapshot.all_storage_problems(),
             capabilities=snapshot.capabilities,
+            doubts=snapshot,
         )
 
     def ordinary_nodes(self) -> set[int]:
@@ -481,7 +505,8 @@ class ShardStatusBuilder:
     def _build_owner(self, shard: Shard, owner: ShardOwner, unmatched: Unmatched) -> OwnerDetails:
         availability = self.availability.get(owner.node_id, NodeAvailability.GONE)
         capabilities = self._capabilities_of(owner.node_id)
-        serves = owner.has_intact_copy and capabilities.serves_reads
+        pulls_from, awaits = self._find_doubt(shard, owner) or ((), ())
+        serves = owner.has_intact_copy and capabilities.serves_reads and not pulls_from
         progress, stalled = None, False
         if owner.status == OwnerStatus.COPYING:
             progress = _find_progress(self._reports, shard, owner)
@@ -505,7 +530,15 @@ class ShardStatusBuilder:
             self._storage_problems.get(owner.node_id),
             capabilities,
             misplaced=owner.node_id in unmatched,
+            pulls_from=pulls_from,
+            awaits=awaits,
+            pull_problem=self.doubt_reports[owner.node_id].problem if pulls_from else "",
         )
+
+    def _find_doubt(self, shard: Shard, owner: ShardOwner) -> Doubt | None:
+        if self._doubts is None or owner.node_id not in self.doubt_reports or owner.damage:
+            return None
+        return find_doubt(self._doubts, shard, owner)
 
     def _count_missing_nodes(self, owners: Iterable[OwnerDetails], wanted: int) -> int:
         """Nodes that are down count, because they can be started. A draining node counts while it has a copy."""
@@ -573,6 +606,11 @@ class ShardStatusBuilder:
         if owner.impairment and not owner.has_failed:
             text = f"{node}: {self._describe_impairment(owner)}"
             return f"{text}, must catch up" if owner.catching_up else text
+        if owner.pulls_from:
+            failure = f", last try failed ({owner.pull_problem})" if owner.pull_problem else ""
+            return f"{node} is in doubt, pulls from {name_nodes(owner.pulls_from)}{failure}"
+        if owner.awaits:
+            return f"{node} is in doubt, awaits {name_nodes(owner.awaits)}"
         if condition == CATCHING_UP:
             if not ready and owner.status == OwnerStatus.FAILED:
                 return f"{node} must catch up, and has no source"
@@ -657,8 +695,9 @@ def _last_progress(owner: ShardOwner, progress: CopyProgress | None) -> int | No
 
 
 def count_writers(owners: Iterable[OwnerDetails]) -> int:
-    """The owners that serve the shard, and can store points."""
-    return sum([owner.serves and owner.capabilities.takes_writes and not owner.storage_problem for owner in owners])
+    """The owners that serve the shard or must only pull first, and can store points."""
+    able = (owner for owner in owners if owner.capabilities.takes_writes and not owner.storage_problem)
+    return sum([owner.serves or bool(owner.pulls_from) for owner in able])
 
 
 def _lacks_writers(owners: Sequence[OwnerDetails], wanted: int) -> bool:
@@ -669,7 +708,7 @@ def health_of(owners: tuple[OwnerDetails, ...], ready: int, wanted: int) -> Heal
     """The health of a shard, if the snapshot is recent enough."""
     if ready == 0:
         return Health.UNAVAILABLE
-    if count_writers(owners) < wanted or any(owner.condition == DAMAGED for owner in owners):
+    if count_writers(owners) < wanted or any(owner.condition == DAMAGED or owner.is_in_doubt for owner in owners):
         return Health.DEGRADED
     if any(owner.availability is NodeAvailability.GONE for owner in owners):
         return Health.ORPHAN

@@ -14,13 +14,21 @@ from operator import itemgetter
 from typing import Any, NamedTuple, overload
 
 from etcdmeta.model.entities import RetentionPolicy, ShardOwner
-from etcdmeta.model.health import CountedStatuses, OwnerDetails, ShardStatus, ShardStatusBuilder, rank_by_health
+from etcdmeta.model.health import (
+    IN_DOUBT,
+    CountedStatuses,
+    OwnerDetails,
+    ShardStatus,
+    ShardStatusBuilder,
+    rank_by_health,
+)
 from etcdmeta.model.node_preferences import Unmatched, find_young_groups
 from etcdmeta.model.persistentmap import PersistentMap
 from etcdmeta.model.shard_index import OwnerPattern, ShardIndex, ShardRef, ShardsByPattern, nodes_of
 from etcdmeta.model.shard_kinds import ShardKinds
 from etcdmeta.model.size_totals import DataSize, SizeSums, add_up_sizes
 from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.starts_record import DoubtReport
 
 PolicyName = tuple[str, str]
 """The names of a database and of its retention policy."""
@@ -312,7 +320,8 @@ def evaluate_statuses(
         by_age = {False: selected} if is_deleted else _split_by_age(view, selected, builder.now)
         for is_old, of_tier in by_age.items():
             unmatched = builder.find_unmatched(policy, is_old=is_old)
-            for kind, of_kind in kinds_with(unmatched).split(of_tier).items():
+            sure, doubted = (of_tier, {}) if is_deleted else _split_by_doubt(of_tier, builder.doubt_reports)
+            for kind, of_kind in chain(kinds_with(unmatched).split(sure).items(), doubted.items()):
                 members[policy.replicas, is_deleted, is_old, unmatched, kind][database.name, policy.name] = of_kind
     kinds = _evaluate_kinds(snapshot, builder, policies, members.values())
     is_whole = group_ids is None and not (shard_ids or node_ids or include_deleted)
@@ -331,6 +340,28 @@ def _split_by_age(policy: PolicyView, patterns: ShardsByPattern, now: int) -> di
             _, group_id, _ = ref
             (young if group_id in young_groups else old)[pattern].append(ref)
     return {False: young, True: old}
+
+
+def _split_by_doubt(
+    patterns: ShardsByPattern, reports: Mapping[int, DoubtReport]
+) -> tuple[ShardsByPattern, Mapping[Hashable, ShardsByPattern]]:
+    """The shards without a copy in doubt, and the others by kind. These share their owners and their pulls."""
+    if not reports:
+        return patterns, {}
+    sure = dict(patterns)
+    doubted: dict[Hashable, ShardsByPattern] = {}
+    for pattern, refs in patterns.items():
+        own_reports = [reports[node_id] for node_id in nodes_of(pattern) if node_id in reports]
+        if not own_reports:
+            continue
+        by_pulls: defaultdict[Hashable, list[ShardRef]] = defaultdict(list)
+        for ref in refs:
+            by_pulls[tuple([report.find_pulled(ref[2]) for report in own_reports])].append(ref)
+        del sure[pattern]
+        if unreported := by_pulls.pop((None,) * len(own_reports), None):
+            sure[pattern] = unreported
+        doubted |= {(IN_DOUBT, pattern, pulls): {pattern: alike} for pulls, alike in by_pulls.items()}
+    return sure, doubted
 
 
 def _with_ids(patterns: ShardsByPattern, shard_ids: Collection[int]) -> ShardsByPattern:

@@ -72,8 +72,8 @@ class PolicyMapItem(Item, kind="PolicyMapList", plural="policies"):
 
     - ``shardIds``: oldest first. The numbers in the other fields are positions in this list, from 0.
     - ``health``: the shards of each health except ok.
-    - ``owners``: for each node id, its shards by the condition of the owner: its status, catching-up, down,
-      unreachable, gone, or unknown.
+    - ``owners``: for each node id, its shards by the condition of the owner: its status, catching-up, in-doubt,
+      down, unreachable, gone, or unknown.
     - ``starts`` and ``ends``: the time spans of the groups, oldest first. That of a truncated group ends early.
       ``sizes``: how many of the shards have each span.
     """

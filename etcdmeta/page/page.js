@@ -224,6 +224,7 @@ function nodeCard(node, copies) {
     (node.problems ?? []).map((problem) => element("div", { title: problem.nextStep },
       element("small", {}, coloured(problem.failsClients ? "failed" : "busy", problem.text)))),
     node.damagedShards && element("div", {}, coloured("damaged", `▲ ${count(node.damagedShards, "shard")} damaged`)),
+    node.shardsInDoubt && element("div", {}, coloured("in-doubt", `◔ ${count(node.shardsInDoubt, "shard")} in doubt`)),
     node.downSince && element("small", {}, `since ${formatTime(node.downSince)}`),
     node.maintenanceUntil && element("div", {},
       element("small", {}, joined(`in maintenance until ${formatTime(node.maintenanceUntil)}`, node.maintenanceReason))),

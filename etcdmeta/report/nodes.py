@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from etcdmeta.model.capabilities import Impairment
 from etcdmeta.model.damaged_copies import count_damaged_copies
+from etcdmeta.model.doubts import find_report
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, Node
 from etcdmeta.model.epochs import generations_behind, is_generation_unreported
@@ -52,6 +53,7 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``usesGate``: whether its database follows the protocol that loses no points while shards move.
     - ``maintenanceUntil``, ``maintenanceReason``: null unless a maintenance period is running.
     - ``damagedShards``: at how many of its shards the node has found damage that has not healed yet.
+    - ``shardsInDoubt``: how many of its copies it reports as in doubt; 0 while it is down.
     - ``storageProblems``: a missing, unwritable or full disk, or a storage that hangs or fails; the worst first.
     - ``weight``: its share of the shards is in proportion to this number.
     - ``diskUsedPercent``: how full the disk with its shards is, rounded up. ``diskLevel``: below-low, above-low (the
@@ -111,6 +113,7 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     problems: tuple[NodeProblemItem, ...] | None = None
     impairments: tuple[str, ...] = ()
     unreached_by: tuple[Id, ...] = ()
+    shards_in_doubt: int = 0
 
 
 def list_nodes(*nodes: int | str) -> Callable[[Snapshot], Listing[NodeItem]]:
@@ -212,6 +215,7 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damage
         down_since=snapshot.down_since(node.id),
         owners=owners,
         damaged_shards=damaged,
+        shards_in_doubt=_count_doubts(snapshot, node.id, owners),
         impairments=capabilities.impairments if capabilities.is_up else (),
         unreached_by=snapshot.unreached_by(node.id) if capabilities.is_up else (),
         weight=weight_of(node),
@@ -257,6 +261,13 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damage
     )
 
 
+def _count_doubts(snapshot: Snapshot, node_id: int, owners: int) -> int:
+    report = None if snapshot.is_live(node_id) is False else find_report(snapshot, node_id)
+    if report is None:
+        return 0
+    return owners if report.has_all_shards else len(report.shards)
+
+
 def format_node_state(item: NodeItem, *, is_silent: bool = False) -> str:
     """``live``, ``down``, …; ``live (flapping)``, ``down (database)``, ``live (disk full)``."""
     remarks = ["database"] * bool(item.database_problem) + ["flapping"] * bool(item.flapping)
@@ -267,6 +278,7 @@ def format_node_state(item: NodeItem, *, is_silent: bool = False) -> str:
     remarks += ["busy"] * bool(item.busy)
     remarks += ["maintenance"] * bool(item.maintenance_until)
     remarks += [f"{item.damaged_shards:,} damaged"] * bool(item.damaged_shards)
+    remarks += [f"{item.shards_in_doubt:,} in doubt"] * bool(item.shards_in_doubt)
     return f"{item.condition} ({', '.join(remarks)})" if remarks else item.condition
 
 
@@ -279,7 +291,8 @@ def _state_colour(item: NodeItem) -> str:
     fails_clients = any(problem.fails_clients for problem in item.problems or ())
     if item.condition == NodeCondition.DOWN or item.impairments or fails_clients:
         return RED
-    return MAGENTA if item.flapping or item.busy or item.damaged_shards or _has_own_problem(item) else ""
+    has_unsure_copies = item.damaged_shards or item.shards_in_doubt
+    return MAGENTA if item.flapping or item.busy or has_unsure_copies or _has_own_problem(item) else ""
 
 
 def _format_labels(item: NodeItem) -> str:
@@ -372,7 +385,7 @@ def rank_by_trouble(item: NodeItem, *, is_silent: bool, is_current: bool) -> int
     troubles = (
         item.condition == NodeCondition.DOWN and not item.maintenance_until,
         is_silent or item.impairments or item.database_problem,
-        item.damaged_shards,
+        item.damaged_shards or item.shards_in_doubt,
         item.disk_level == ABOVE_HIGH,
         item.flapping or item.busy or is_behind,
         item.condition not in (NodeCondition.LIVE, NodeCondition.UNKNOWN) or item.maintenance_until,

@@ -29,6 +29,7 @@ from etcdmeta.report.data_loss_advice import (
     is_served_only_damaged,
     was_deleted_for_size,
 )
+from etcdmeta.report.doubt_advice import advise_on_pulls
 from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
 from etcdmeta.report.misplaced import advise_on_misplaced_shard
 from etcdmeta.report.node_advice import advise_on_down_nodes, rank_down_nodes
@@ -50,6 +51,8 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
 
     # First come the steps that lose no points.
     advice = advise_on_owners(snapshot, [status], list_down_owners(status), now)
+    if pulls := advise_on_pulls([status], len(status.owners)):
+        return advice + pulls  # What else it needs shows afterwards.
     advice += advise_on_catching_up(snapshot, [(status, 1)], len(status.owners))
     advice += advise_on_missing_space(snapshot, [status], len(status.owners))
     advice += restart_blocked_copies(status, plans, targets)

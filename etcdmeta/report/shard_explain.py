@@ -46,6 +46,7 @@ from etcdmeta.model.verification_results import last_verified
 from etcdmeta.quoting import quote_text
 from etcdmeta.report.advice import Advice, without_repeats
 from etcdmeta.report.data_loss_advice import is_served_only_damaged
+from etcdmeta.report.doubt_advice import explain_doubt
 from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.listing import Listing
 from etcdmeta.report.misplaced import explain_misplaced
@@ -229,7 +230,11 @@ def explain_shard(
             explain_owner(
                 owner.node_id,
                 _describe_owner(owner, now),
-                [*_explain_no_catch_up(snapshot, owner, status), *_find_copy_obstacles(owner, status, now)],
+                [
+                    *explain_doubt(owner),
+                    *_explain_no_catch_up(snapshot, owner, status),
+                    *_find_copy_obstacles(owner, status, now),
+                ],
             )
             for owner in status.owners
         ],
@@ -337,6 +342,8 @@ def _list_serving_rules(status: ShardStatus) -> Iterator[str]:
     yield f"An owner serves a shard when it is {serving_statuses} and its node is live."
     if any(owner.condition == DAMAGED for owner in status.owners):
         yield "A damaged owner does not count."
+    if any(owner.is_in_doubt for owner in status.owners):
+        yield "A copy in doubt makes it degraded, and does not count while it must pull from a live owner."
     if list_unreachable_owners(status):
         yield "One that other nodes cannot reach does not serve it."
     problems = [owner.storage_problem for owner in status.owners if owner.storage_problem]
@@ -369,10 +376,14 @@ def _explain_damage(status: ShardStatus) -> Iterator[str]:
         elif record.damage_accepted:
             yield f"The loss was accepted, so {node} removes the damaged parts, and then serves the rest."
         elif intact and not owner.has_failed:
-            if not status.ready:
+            if not status.ready and not _is_pulling(status):
                 yield f"It heals by itself when {intact}, which has an intact copy, is started."
             else:
                 yield f"It heals by itself from {intact}" + ("." if owner.is_up else f" when {node} is back.")
+
+
+def _is_pulling(status: ShardStatus) -> bool:
+    return any(owner.pulls_from for owner in status.owners)
 
 
 def _describe_hand_overs(events: Iterable[HistoryEntry]) -> list[str]:
@@ -425,7 +436,7 @@ def _find_copy_obstacles(owner: OwnerDetails, status: ShardStatus, now: int) -> 
     """Return sentences that say why the owner's copy does not continue."""
     if owner.status != OwnerStatus.COPYING:
         return ()
-    if owner.catching_up and not status.ready and not is_served_only_damaged(status):
+    if owner.catching_up and not (status.ready or is_served_only_damaged(status) or _is_pulling(status)):
         return ("It cannot catch up until an owner with a complete copy is back.",)
     found = []
     if owner.availability in (NodeAvailability.DOWN, NodeAvailability.GONE):

@@ -55,6 +55,8 @@ class ShardOwnerItem(Item):
     - ``sizeBytes``: what this copy takes on its node's disk; null if that is unknown.
     - ``impairment``: null, or why its node only half works: unreachable, or the kind of a storage problem.
     - ``misplaced``: its node does not match the node selector of the policy.
+    - ``pullsFrom``: the copy is in doubt, and serves when it has pulled from these nodes. ``pullProblem``: null, or why
+      a pull of its node fails. ``awaits``: it must also pull from these nodes, but serves while they are absent.
     """
 
     node_id: Id
@@ -73,6 +75,9 @@ class ShardOwnerItem(Item):
     size_bytes: int | None = None
     impairment: str | None = None
     misplaced: bool = False
+    pulls_from: tuple[Id, ...] = ()
+    awaits: tuple[Id, ...] = ()
+    pull_problem: OptionalText = None
 
 
 class ShardStatusItem(Item, kind="ShardStatusList", plural="shards"):

@@ -13,7 +13,7 @@ from etcdmeta.report.shard_status import StatusView
 class OwnedShardItem(Item):
     """A shard and the condition of its owner.
 
-    ``mark``: active, copying, leaving, failed, catching-up, damaged, down, unreachable, gone, or unknown.
+    ``mark``: active, copying, leaving, failed, catching-up, in-doubt, damaged, down, unreachable, gone, or unknown.
     """
 
     shard_id: Id

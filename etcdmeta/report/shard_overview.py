@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from etcdmeta.model.capabilities import Impairment
-from etcdmeta.model.health import CATCHING_UP, DAMAGED, Health, OwnerDetails, ShardStatus, count_kinds
+from etcdmeta.model.health import CATCHING_UP, DAMAGED, IN_DOUBT, Health, OwnerDetails, ShardStatus, count_kinds
 from etcdmeta.model.names import pluralize, quote_name
 from etcdmeta.model.plans import MovePlan, name_kind
 from etcdmeta.model.shard_statuses import ShardStatuses
@@ -37,6 +37,7 @@ PROBLEM_NAMES = {
     **{str(impairment): impairment.summary for impairment in Impairment},
     CATCHING_UP: "catching up",
     DAMAGED: "damaged",
+    IN_DOUBT: "in doubt",
     "gone": "node removed",
     "failed": "failed",
     "unknown": "status unknown to this version",
@@ -110,6 +111,7 @@ def _find_causes(status: ShardStatus) -> Iterator[_Cause]:
         yield "misplaced", 0, ""
     if not status.is_deleted:
         yield from _find_halted_and_impaired_owners(status)
+        yield from ((IN_DOUBT, owner.node_id, owner.pull_problem) for owner in status.owners if owner.is_in_doubt)
     if status.health is Health.OK:
         yield from _find_lost_spare_owners(status)
     elif any(owner.condition in _OWNER_PROBLEMS for owner in status.owners):
@@ -352,6 +354,7 @@ OWNER_SYMBOLS: Mapping[str, OwnerSymbol] = {
     **{status: info.symbol for status, info in OWNER_STATUSES.items()},
     CATCHING_UP: OwnerSymbol("◕", "u", "35", severity=2),
     DAMAGED: OwnerSymbol("▲", "X", "1;31", severity=6),
+    IN_DOUBT: OwnerSymbol("◔", "p", "35", severity=2),
     "down": OwnerSymbol("○", "D", "31", severity=4),
     Impairment.UNREACHABLE.value: OwnerSymbol("◌", "N", "31", severity=4),
     "unknown": UNKNOWN_STATUS.symbol,
@@ -360,6 +363,7 @@ OWNER_SYMBOLS: Mapping[str, OwnerSymbol] = {
 """How each `OwnerDetails.condition` is shown."""
 CONDITION_NAMES = {
     CATCHING_UP: "catching up",
+    IN_DOUBT: "in doubt",
     "down": "node down",
     "gone": "node gone",
     "unknown": UNKNOWN_STATUS.meaning,

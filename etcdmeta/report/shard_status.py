@@ -19,6 +19,7 @@ from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.health import (
     CATCHING_UP,
     DAMAGED,
+    IN_DOUBT,
     Health,
     HealthSummary,
     NodeAvailability,
@@ -220,7 +221,7 @@ def evaluate_shards(
 
 NODE_STATE_FILTERS = (NodeAvailability.DOWN, NodeAvailability.GONE)
 """`--state` also accepts these states of an owner's node, besides the status of the owner."""
-STATE_FILTERS = frozenset({*OwnerStatus, CATCHING_UP, DAMAGED, *NODE_STATE_FILTERS})
+STATE_FILTERS = frozenset({*OwnerStatus, CATCHING_UP, DAMAGED, IN_DOUBT, *NODE_STATE_FILTERS})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -363,6 +364,8 @@ class ShardSelector:
 def _states_of(owner: OwnerDetails) -> set[str]:
     """The values of ``--state`` that select an owner. A damaged one can be catching up, too."""
     states = {str(owner.status), owner.shown_status, str(owner.availability)}
+    if owner.is_in_doubt:
+        states.add(IN_DOUBT)
     return states | {CATCHING_UP} if owner.catching_up else states
 
 

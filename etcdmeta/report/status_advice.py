@@ -24,6 +24,7 @@ from etcdmeta.report.advice import (
     without_repeats,
 )
 from etcdmeta.report.copy_advice import advise_on_catching_up, advise_on_missing_space, cancel_copy
+from etcdmeta.report.doubt_advice import advise_on_pulls
 from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.idle_nodes import advise_on_idle_nodes, find_idle_nodes
 from etcdmeta.report.misplaced import advise_on_misplaced, are_matching_targets_in_shared_zone
@@ -102,6 +103,7 @@ def advise_on_shards(
     advice += advise_on_missing_space(snapshot, samples, max_nodes)
     advice += _cancel_first_stalled_copy(snapshot, samples)
     advice += _advise_on_first_lack_of_nodes(unhealthy)
+    advice += advise_on_pulls(samples, max_nodes)
     advice += advise_on_catching_up(snapshot, unhealthy, max_nodes)
     advice += _choose_next_screen(snapshot, samples, now) or advise_on_misplaced(snapshot, statuses, now)
     is_any_absent = bool(down) or any(map(list_unreachable_owners, samples))

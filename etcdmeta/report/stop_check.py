@@ -149,16 +149,17 @@ def check_stop(
 
 
 def describe_absence(snapshot: Snapshot, node_id: int, now: int) -> str:
-    """What is missing until a node is back: it is down, has an impairment, or still catches up. Empty if none."""
+    """Why a node is not back: it is down, has an impairment, or must catch up or pull. Empty if it is back."""
     capabilities = snapshot.capabilities(node_id)
     if not capabilities.is_up:
         return describe_down(snapshot, node_id)
     if capabilities.impairment:
         return f"n{node_id}: {capabilities.impairment.summary}"
-    behind = evaluate_node_shards(snapshot, node_id, now).where(
-        lambda status: any(owner.node_id == node_id and owner.catching_up for owner in status.owners)
-    )
-    return f"n{node_id} is catching up at {pluralize(len(behind), 'shard')}" if behind else ""
+    owned = evaluate_node_shards(snapshot, node_id, now)
+    if behind := owned.where(lambda status: any(o.node_id == node_id and o.catching_up for o in status.owners)):
+        return f"n{node_id} is catching up at {pluralize(len(behind), 'shard')}"
+    pulling = owned.where(lambda status: any(o.node_id == node_id and o.pulls_from for o in status.owners))
+    return f"n{node_id} is in doubt, and must pull {pluralize(len(pulling), 'shard')}" if pulling else ""
 
 
 def _others(status: ShardStatus, node_ids: Collection[int]) -> list[OwnerDetails]:
@@ -174,9 +175,9 @@ def _find_partners(statuses: ShardStatuses, node_ids: Collection[int]) -> set[in
 def _count_lasting_copies(owners: Collection[OwnerDetails]) -> int:
     """A leaving owner can go at any moment. So it counts only together with a successor that is not being stopped.
 
-    An owner that takes no writes does not count, because writes to the shard would fail.
+    An owner that takes no writes does not count, because writes to the shard would fail. Nor does a copy in doubt.
     """
-    owners = [owner for owner in owners if owner.capabilities.takes_writes]
+    owners = [owner for owner in owners if owner.capabilities.takes_writes and not owner.is_in_doubt]
     serving = Counter(owner.status for owner in owners if owner.serves)
     successors = sum(owner.condition == OwnerStatus.COPYING for owner in owners)
     return serving[OwnerStatus.ACTIVE] + min(serving[OwnerStatus.LEAVING], successors)
@@ -211,7 +212,7 @@ def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int], reports: 
         elif broken := _find_broken_last_copy(status, node_ids):
             way_out = f"n{broken} cannot be drained now; if a restart mends it, restart it anyway"
         elif status.ready < max(status.wanted, len(status.owners)) or any(
-            owner.status == OwnerStatus.LEAVING for owner in status.owners
+            owner.status == OwnerStatus.LEAVING or owner.is_in_doubt for owner in status.owners
         ):
             way_out = f"see `etcdmeta shard explain {status.shard_id}`"
         elif len(stopped) > 1:
@@ -241,6 +242,8 @@ def _describe_partner(owner: OwnerDetails, reports: Reporters) -> str:
         return f"{name_nodes(reports[owner.node_id])} cannot reach n{owner.node_id}"
     if owner.impairment:
         return f"{owner.impairment_summary} on n{owner.node_id}"
+    if owner.is_in_doubt:
+        return f"n{owner.node_id} is in doubt until it has pulled from {name_nodes(owner.pulls_from or owner.awaits)}"
     return "" if owner.condition == OwnerStatus.ACTIVE else f"n{owner.node_id} is {owner.condition}"
 
 

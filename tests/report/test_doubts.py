@@ -5,16 +5,22 @@ import pytest
 from etcdmeta.commands.base import CommandContext
 from etcdmeta.commands.shard import CancelCopy, FailOwner, RemoveOwner
 from etcdmeta.copies.copy_requests import find_requested_copy, replacement_source
+from etcdmeta.copies.shard_copies import find_obstacle, read_shards
 from etcdmeta.errors import ServiceWouldEnd
-from etcdmeta.model.catch_up import find_catch_up_obstacle, why_no_catch_up
+from etcdmeta.model.catch_up import find_backlog, find_catch_up_obstacle, why_no_catch_up
 from etcdmeta.model.damage import may_salvage, must_step_back
 from etcdmeta.model.doubted_shards import warn_of_ended_doubts
+from etcdmeta.model.health import count_writers
 from etcdmeta.model.moves import MoveStep, allowed_sources, assess_move
 from etcdmeta.model.plans import Move, PlanState
 from etcdmeta.model.retargeting import find_retargeting
+from etcdmeta.report.nodes import format_node_state, make_node_listing
+from etcdmeta.report.shard_json import make_status_listing
+from etcdmeta.report.shard_troubles import count_shard_troubles
+from etcdmeta.report.stop_check import check_stop, describe_absence
 from tests.report.snapshots import NOW, owner
-from tests.report.test_damage import gated, healing, last
-from tests.report.test_shard_advice import behind, plan
+from tests.report.test_damage import explain, gated, healing, last, view_of
+from tests.report.test_shard_advice import BY_HAND, behind, plan, suggest
 
 RUNNING = plan(PlanState.RUNNING)
 
@@ -117,3 +123,76 @@ def test_an_absent_owner_can_be_removed_with_a_warning():
     prepare(cluster, RemoveOwner(shard_id=1, node_id=1))
     assert "node 1 may have the only complete copy of shard 1" in warn_of_ended_doubts(cluster.snapshot(), 1, [1])[0]
     assert not warn_of_ended_doubts(gated(behind(1), owner(2), owner(3), down=1).doubt(2, 1).snapshot(), 1, [1])
+
+
+# --- Screens
+
+
+def status_of(cluster):
+    (status,) = view_of(cluster).statuses
+    return status
+
+
+def test_a_copy_that_must_pull_is_not_ready_but_takes_writes():
+    status = status_of(gated(owner(1), owner(2)).doubt(2, 1))
+    assert (status.ready, status.health, status.reason) == (1, "degraded", "n2 is in doubt, pulls from n1")
+    assert [each.condition for each in status.owners] == ["active", "in-doubt"]
+    assert count_writers(status.owners) == 2
+    assert status_of(both_in_doubt()).health == "unavailable"
+
+
+def test_a_copy_that_awaits_an_absent_owner_serves_a_degraded_shard():
+    status = status_of(gated(owner(1), owner(2), behind(3), down=3).doubt(1, 1, pulled=[2]))
+    assert (status.ready, status.health, status.owners[0].condition) == (2, "degraded", "active")
+    assert status.reason.startswith("n1 is in doubt, awaits n3")
+
+
+def test_shards_with_the_same_owners_differ_by_their_doubts():
+    cluster = gated(owner(1), owner(2))
+    cluster.group(2, ("db", "p"), "2026-11-16", {shard_id: [owner(1), owner(2)] for shard_id in (2, 3, 4)})
+    view = view_of(cluster.doubt(1, 2, 3).doubt(2, 3))
+    assert {status.shard_id: status.ready for status in view.statuses} == {1: 2, 2: 1, 3: 0, 4: 2}
+    assert [status.shard_id for status in view_of(cluster, states=["in-doubt"]).statuses] == [3, 2]
+    listing = make_status_listing(view)
+    assert list(listing.make_dicts()) == [item.to_dict() for item in listing.items]
+    assert [each["pullsFrom"] for each in listing.items[1].to_dict()["owners"]] == [["2"], []]
+
+
+def test_a_lasting_doubt_has_an_alert_and_shows_in_the_list_of_nodes():
+    view = view_of(gated(owner(1), owner(2)).doubt(2, 1))
+    assert count_shard_troubles(view.snapshot, view.statuses, NOW)["too-few-copies"] == 1
+    (item,) = make_node_listing(view.snapshot, [view.snapshot.node(2)]).items
+    assert format_node_state(item) == "live (1 in doubt)"
+
+
+def test_explain_offers_a_removal_only_if_a_pull_fails():
+    assert suggest(both_in_doubt()) == (BY_HAND,)
+    failing = gated(owner(1), owner(2)).doubt(2, 1, problem="no route")
+    assert suggest(failing) == (BY_HAND, "shard remove-owner 1 1 --force --reason 'cannot be pulled from'")
+    assert "no route" in " ".join(explain(failing).owners[1].waits_for)
+
+
+# --- Rolling restarts, and verification
+
+
+@pytest.mark.parametrize(
+    "cluster",
+    [gated(owner(1), owner(2)).doubt(2, 1), gated(owner(1), owner(2), behind(3), down=3).doubt(2, 1, pulled=[1])],
+    ids=["must pull first", "awaits an absent owner"],
+)
+def test_a_copy_in_doubt_does_not_count_for_a_stop(cluster):
+    check = check_stop(cluster.snapshot(), {1}, NOW)
+    assert not check.ok
+    assert "n2 is in doubt until it has pulled from" in str(check)
+
+
+@pytest.mark.parametrize(("down", "waits"), [(0, True), (1, False)])
+def test_a_node_is_back_when_it_has_pulled_from_the_live_owners(down, waits):
+    snapshot = gated(owner(1), owner(2), down=down).doubt(2, 1).snapshot()
+    assert bool(describe_absence(snapshot, 2, NOW)) == bool(find_backlog(snapshot, 2).awaited) == waits
+
+
+def test_a_copy_that_must_pull_is_an_obstacle_to_verification():
+    snapshot = gated(owner(1), owner(2)).doubt(2, 1).snapshot()
+    (shard,) = read_shards(snapshot.tables.groups[1])
+    assert find_obstacle(snapshot, shard) == "shard 1 is in doubt on n2, which must pull first"

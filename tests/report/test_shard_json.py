@@ -123,6 +123,9 @@ def test_a_running_copy() -> None:
         "sizeBytes": None,
         "impairment": None,
         "misplaced": False,
+        "pullsFrom": [],
+        "awaits": [],
+        "pullProblem": None,
         "progress": {
             "missingBytes": 0,
             "bytesDone": 2254438400,

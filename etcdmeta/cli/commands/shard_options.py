@@ -95,8 +95,8 @@ class ShardOptions(ShardFilter):
             "--state",
             metavar="STATE",
             autocompletion=_complete_state,
-            help="Only shards with an owner that is active, copying, leaving, failed, catching-up or damaged, or whose "
-            "node is down or gone.",
+            help="Only shards with an owner that is active, copying, leaving, failed, catching-up, in-doubt or "
+            "damaged, or whose node is down or gone.",
         ),
     ] = None
     healths: Annotated[list[Health] | None, typer.Option("--health", help="Only shards with this health.")] = None
