@@ -28,7 +28,7 @@ KEYS = [
     "databaseProblem", "usesGate", "maintenanceUntil", "maintenanceReason", "damagedShards", "storageProblems",
     "weight", "diskUsedPercent", "diskLevel", "diskUsedBytes", "diskFreeBytes", "diskDatabaseBytes", "sizeBytes",
     "minSizeBytes", "pointsWrittenPerSecond", "pointsReadPerSecond", "refusedFraction", "busy", "problems",
-    "impairments", "unreachedBy",
+    "impairments", "unreachedBy", "shardsInDoubt",
 ]  # fmt: skip
 
 
