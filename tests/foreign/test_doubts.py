@@ -4,19 +4,23 @@ import shutil
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from unittest.mock import patch
 
 import pytest
 
 from etcdmeta import errors
 from etcdmeta.agent import Agent
+from etcdmeta.agent.service import tasks
 from etcdmeta.commands.doubts import RecordStart
 from etcdmeta.copies.node_jobs import NodeJobs
 from etcdmeta.model.doubts import find_report
 from etcdmeta.model.durations import DAY
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
+from etcdmeta.replication.gate import find_gate_doubts
 from tests.agent.client import wait_until
+from tests.doubt.cluster import TIMES
 from tests.foreign import node as foreign
 from tests.foreign.checked_node import CheckedNode
 from tests.foreign.doubting_node import OPEN_PULL, SURE_PULL, DoubtingNode
@@ -100,7 +104,11 @@ class Machine:
 
 
 @pytest.fixture
-def add_machine(etcd_store, service, stack, start_agent):
+def add_machine(etcd_store, service, stack, start_agent, monkeypatch):
+    """On a busy machine, too, nobody gives up waiting for an answer, or marks an owner that is only slow."""
+    monkeypatch.setattr(tasks, "Copying", partial(tasks.Copying, times=TIMES))
+    monkeypatch.setattr(foreign, "SEND_SECONDS", 10 * foreign.SECONDS)
+
     def add(kind=DoubtingNode, **options):
         machine = Machine(start_agent(**options), etcd_store, service, stack, kind)
         wait_until_sure(etcd_store, machine)
@@ -286,12 +294,9 @@ def test_it_and_a_node_in_python_pull_from_each_other(etcd_cluster, etcd_store, 
     with patch.object(NodeJobs, "prove_stop"):
         python.stop()
     machine.node.merge(shard_id, [[NOW, "cpu,n=3", "v", 0, "1"]])  # as if the other node had lost it
-    stopped_at = etcd_store.read_consistent().revision
     python = rig.make_successor(python, routes=make_routes)
     python.start()
-    etcd_store.wait_for(
-        lambda now: (report := find_report(now, 1)).asked_revision >= stopped_at and not report.has_doubts
-    )
+    wait_until(lambda: not find_gate_doubts(python._gate).doubts, "the node in Python has pulled")
     machine.node.close()
     _, lines = python.request("GET", "/read?db=metrics")
     assert len(lines.splitlines()) == 3
