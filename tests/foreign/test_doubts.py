@@ -166,7 +166,7 @@ def test_after_a_crash_it_pulls_only_the_written_shard_and_refuses_until_then(et
 
 
 def test_an_orderly_stop_spares_the_pull_once(etcd_store, add_machine):
-    victim, _ = add_machine(FullNode), add_machine()
+    victim = add_machine(FullNode, through=add_machine().agent.address)
     shard_id = create_shard(etcd_store, victim)
     victim.node.stop()
     put_back = victim.take_image()
