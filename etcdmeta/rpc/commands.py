@@ -195,7 +195,9 @@ def _reader_for(name: str, annotation: Any) -> _Reader:
     if any(isinstance(origin, type) and issubclass(origin, Mapping) for origin in origins):
         return _read_mapping
     lists = [kind for kind in kinds if get_origin(kind) is tuple]
-    return _list_reader(_reader_for("", get_args(lists[0])[0])) if lists else _read_scalar
+    if not lists:
+        return _read_scalar
+    return _list_reader([_reader_for("", item) for item in get_args(lists[0]) if item is not ...])
 
 
 def _union_members(annotation: Any) -> Iterable[Any]:
@@ -258,15 +260,16 @@ def _read_mapping(what: str, value: struct_pb2.Value) -> Any:
     return {key: _read_scalar(what, item) for key, item in value.struct_value.fields.items()}
 
 
-def _list_reader(read: _Reader) -> _Reader:
-    """Returns a reader for lists whose items are read with ``read``."""
+def _list_reader(readers: list[_Reader]) -> _Reader:
+    """Returns a reader for lists. Each item has the reader at its place, or the last one."""
 
     def read_list(what: str, value: struct_pb2.Value) -> Any:
         if set(value.struct_value.fields) == {_GAPS_KEY}:
             return _read_gaps(what, value.struct_value.fields[_GAPS_KEY])
         if value.WhichOneof("kind") != "list_value":
             return _read_scalar(what, value)
-        return tuple(read(what, item) for item in value.list_value.values)
+        last = len(readers) - 1
+        return tuple(readers[min(place, last)](what, item) for place, item in enumerate(value.list_value.values))
 
     return read_list
 

@@ -37,7 +37,7 @@ def commands_of(kind: type[Command]) -> st.SearchStrategy[Command]:
         strategy = st.integers(MIN_TIME, MAX_TIME) if name in TIME_FIELDS else _values(field.annotation)
         if name in ("shard_size", "max_size"):
             strategy = SIZES
-        if name in TIME_FIELDS and not field.is_required():
+        if name in TIME_FIELDS and field.default is None:
             strategy = st.none() | strategy
         (required if field.is_required() else optional)[name] = strategy
     return st.fixed_dictionaries(required, optional=optional).map(lambda fields: kind(**fields))

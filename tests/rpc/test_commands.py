@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 import etcdmeta.commands
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.database import CreateDatabase, DropDatabase
+from etcdmeta.commands.doubts import ReportDoubts
 from etcdmeta.commands.group import CreateShardGroup
 from etcdmeta.commands.imports import BeginImport, LoadImport, PublishImport
 from etcdmeta.commands.node import AddNode, UpdateNode
@@ -25,6 +26,7 @@ from etcdmeta.commands.user import CreateUser
 from etcdmeta.errors import InvalidDuration, InvalidInput, InvalidName, InvalidTime, UnknownCommand
 from etcdmeta.model.durations import DAY, HOUR, Duration
 from etcdmeta.model.states import NodeState, SubscriptionMode
+from etcdmeta.model.times import MAX_TIME
 from etcdmeta.rpc.commands import COMMANDS, TIME_FIELDS, command_from_wire, command_to_wire
 from etcdmeta.rpc.pb import agent_pb2 as pb
 from tests.rpc.command_strategies import commands_of
@@ -77,6 +79,12 @@ def test_commands_survive_encoding(kind: type[Command]) -> None:
         assert arrived.model_dump() == command.model_dump()  # includes the secrets
 
     check()
+
+
+def test_a_list_within_a_pair_survives_encoding() -> None:
+    pulls = ((2, (1,)), (3, tuple(range(1, 500))))
+    report = ReportDoubts(node_id=1, pulls=pulls, asked_since=-HOUR, written_since=MAX_TIME)
+    assert send(report) == report
 
 
 NUMBERS = {
