@@ -272,6 +272,7 @@ class Gate:
         """
         if self.has_missed_a_start(snapshot):
             self._note.report_older_image()
+        self._doubts.withdraw_proof()
         with self._floor_lock:
             starts = 1 + max(self._file.starts or 0, find_start_count(snapshot, self.node_id))
             if self.has_missed_a_start(snapshot):

@@ -90,6 +90,11 @@ class GateDoubts:
             self._store.execute(ReportDoubts(node_id=self._node_id), timeout=timeout / 2)
             self._save(doubt_from=None)
 
+    def withdraw_proof(self) -> None:
+        """Before a count is raised. An image with the new count and the proof of the last stop would pass for good."""
+        if self._file.times.doubt_from is None:
+            self._save(doubt_from=self.doubts.since)
+
     def forget(self, shard_id: int) -> None:
         """The shard's files were deleted. A note that stays does no harm."""
         with suppress(OSError):
