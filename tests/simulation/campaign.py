@@ -13,10 +13,12 @@ from etcdmeta import MetaStore
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
 from etcdmeta.model.cluster_size import MAX_NODES_OF_SMALL_CLUSTER, ClusterSize
+from etcdmeta.model.durations import DAY, SECOND
 from etcdmeta.node.data import column_digests, pages
 from etcdmeta.node.repair import fetching
 from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.node.times import NodeTimes
+from etcdmeta.replication import gate_doubts, write_notes
 from etcdmeta.report.trouble_kinds import TroubleKind
 from tests.points_campaign.checker import find_unsettled
 from tests.points_campaign.clients import DATABASE, Outcome
@@ -27,6 +29,7 @@ from tests.rigs.whole_files import use_whole_files
 from tests.simulation.breakpoints import Breakpoints
 from tests.simulation.checker import Checker
 from tests.simulation.checks.deletions import DeletionChecks
+from tests.simulation.checks.doubt import DoubtChecks
 from tests.simulation.checks.gate import GateChecks
 from tests.simulation.checks.owners import OwnerChecks
 from tests.simulation.checks.pushes import PushChecks
@@ -94,6 +97,10 @@ _MOVING_LANES = {"move", "burst", *RACES}
 _PATIENCE_SECONDS = 300.0
 _SHORT_PATIENCE_SECONDS = 100.0
 _CENSUS_SECONDS = 10.0
+_SMALL_MARGIN_SECONDS = 11.0
+"""It exceeds the timeout of a write."""
+_COOLING_SECONDS = 15.0
+"""After this time, the first rows are too old for that margin, and the nodes have renewed the time of their disks."""
 
 
 class Campaign:
@@ -110,6 +117,7 @@ class Campaign:
         self._lanes = [name for name in LANES if name in (chosen if options.only is None else options.only)]
         self._has_short_times = dice.random() < 0.85 or theme in RACES  # Each race waits for the one before.
         times = _SHORT_TIMES if self._has_short_times else {}
+        times = times | _choose_doubt_times(self._lanes, self._make_dice("doubts"))
         self._options = {
             "ttl": 4.0 if self._has_short_times else 10.0,
             "grace": THEMES[theme].grace or dice.choice((1, 1, 3, DEFAULT_GRACE_SECONDS)),
@@ -143,6 +151,7 @@ class Campaign:
         self._operator = Operator(self.stage, self._cluster, self._pushes)
         GateChecks(self._cluster, self._moments)
         OwnerChecks(self._cluster)
+        DoubtChecks(self.checker)
         DeletionChecks(self._cluster, self.stage)
         FileChecks(self._cluster, self.checker.figures)
         observe_tombstones()
@@ -184,6 +193,10 @@ class Campaign:
         patch.object(pages, "PAGE_ROWS", page_rows).start()
         use_small_windows(self.checker.figures)
         use_whole_files()
+        has_cold_shards = self._options["times"].clock_margin == _SMALL_MARGIN_SECONDS
+        if has_cold_shards:
+            for module in (gate_doubts, write_notes):
+                patch.object(module, "NOTE_SPAN", SECOND).start()
         if dice.random() < 0.2:
             stage.note("damaged copies are salvaged, even if they could be discarded")
             wrap(RowHealing, "_is_replaceable", _compare_and_keep)
@@ -203,6 +216,8 @@ class Campaign:
         stage.store.create_database(DATABASE, group_duration=GROUP_DURATION, **named)
         self._load.fill_shards(dice)
         time.sleep(3 * self._options["times"].quiet_window)  # The nodes save the digests of these rows.
+        if has_cold_shards and self._replicas != "late":
+            time.sleep(_COOLING_SECONDS)
         self._start_nodes(self._nodes[early:])
         if self._replicas == "late":
             self._wait_for_further_copies(self._nodes[early:])
@@ -226,7 +241,10 @@ class Campaign:
         if {HALF_WORKING, LOST_MACHINE, *RACES}.intersection(self._lanes):
             self.stage.wait_until(lambda: not self._find_too_few_copies(), "the shards lack their further copies")
         else:
-            self.stage.wait_until(cluster.find_moving_shards, "no further copy is planned")
+            # The copies may have ended while the last of many nodes was starting.
+            self.stage.wait_until(
+                lambda: cluster.find_moving_shards() or not self._find_too_few_copies(), "no further copy is planned"
+            )
             spawn("further copies", self._prolong_further_copies, new_nodes, self._make_dice("further copies"))
 
     def _prolong_further_copies(self, new_nodes, dice):
@@ -253,7 +271,7 @@ class Campaign:
     def _make_tools(self):
         stage, cluster, operator = self.stage, self._cluster, self._operator
         faults = Faults(stage, self._etcd, self._moments.aim, self._load)
-        damage = Damage(stage, cluster, operator, faults.start, self._dice)
+        damage = Damage(stage, cluster, operator, self._dice)
         deletions = SmallDeletions(stage, cluster, self._clients)
         return Tools(stage, cluster, Breakpoints(), self._load, deletions, faults, damage, operator)
 
@@ -293,6 +311,7 @@ class Campaign:
         reasons = find_unsettled(self._etcd.snapshot) + self._find_too_few_copies()
         reasons += [f"the lane {lane.name} still waits" for lane in lanes if lane.is_alive()]
         reasons += [f"shard {injury.shard_id} has not healed" for injury in self.checker.list_open_injuries()]
+        reasons += self.checker.setbacks.end_those_made_good()
         reasons += [*self._pushes.find_overdue().values(), *self._removals.find_unlisted()]
         reasons += [reason for node in self._nodes for reason in find_unfinished(node)]
         return reasons or self.checker.find_remains() or self._ask_health_and_clients()
@@ -324,6 +343,17 @@ async def _compare_and_keep(is_replaceable, healing, shard_id):
     """A salvage is always allowed. Beside an intact owner it is so rare that no fault would ever meet one."""
     await is_replaceable(healing, shard_id)
     return False
+
+
+def _choose_doubt_times(lanes, dice):
+    """With the default margin, each shard of a run counts as written lately, and no note decides anything."""
+    if "old-image" not in lanes:
+        return {}
+    if "clock" in lanes:
+        return {"clock_margin": 3 * DAY / SECOND}  # The rule demands a margin above the errors of the clocks.
+    if "pause" in lanes or dice.random() < 0.3:  # A pause prolongs a write.
+        return {"raise_start_count": dice.choice((3.0, 300.0, 300.0))}
+    return {"clock_margin": _SMALL_MARGIN_SECONDS, "raise_start_count": dice.choice((3.0, *2 * [_COOLING_SECONDS]))}
 
 
 def _keep_collecting_garbage():

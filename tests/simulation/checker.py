@@ -15,6 +15,7 @@ from tests.simulation.copies import find_covered
 from tests.simulation.injuries import Injury
 from tests.simulation.listings import draw_listing, split_by_group
 from tests.simulation.probes import require
+from tests.simulation.setbacks import Setbacks
 from tests.simulation.world.scheduler import scheduler
 from tests.simulation.world.threads import spawn
 
@@ -35,6 +36,7 @@ class Checker(AnswerChecker):
         """The points that damage has destroyed on all nodes, or whose tombstones it has."""
         self._acknowledged, self._sent = set(), set()
         self._points_of_shard = defaultdict(set)
+        self.setbacks = Setbacks(cluster, self)
         cluster.shard_observers.append(self._check_changed_shard)
 
     def list_acknowledged(self):
@@ -73,6 +75,7 @@ class Checker(AnswerChecker):
 
     def expect(self, points):
         self._acknowledged.update(points)
+        self.setbacks.note_acknowledged()
         self._locate(points)
 
     def note(self, text):
@@ -119,7 +122,11 @@ class Checker(AnswerChecker):
     # --- Damage
 
     def list_open_injuries(self):
-        return self.list_injuries_since(math.inf)
+        return super().list_injuries_since(math.inf)
+
+    def list_injuries_since(self, moment):
+        """An image counts only while no complete owner is up."""
+        return super().list_injuries_since(moment) + [each for each in self.setbacks.all if each.ended_at >= moment]
 
     def open_injury(self, shard_id):
         """Returns the shard's present `Injury`, or a new one."""
@@ -132,7 +139,7 @@ class Checker(AnswerChecker):
     def end_injury(self, injury, given_up):
         injury.ended_at = time.monotonic()
         self._given_up |= given_up
-        self._check_shard(injury.shard_id)
+        self.check_shard(injury.shard_id)
 
     def _find_excused(self, points, began):
         return super()._find_excused(points, began) | self._given_up.intersection(points)
@@ -142,13 +149,14 @@ class Checker(AnswerChecker):
         for injury in self.list_open_injuries():
             if points and injury.shard_id == copy.shard_id:
                 points -= injury.find_excused(points, copy.node.id)
-        return points
+        return points and points - self.setbacks.find_excused(points, copy)
 
     # --- The disks
 
     def check_disks(self):
+        self.setbacks.end_those_made_good()
         for shard_id in list(self._points_of_shard):
-            self._check_shard(shard_id)
+            self.check_shard(shard_id)
         for shard in self._cluster.list_shards():
             for copy in self._cluster.list_copies(shard.id):
                 self._check_sent(set(map(to_line, copy.list_valid_rows())) - self._sent, copy)
@@ -177,9 +185,10 @@ class Checker(AnswerChecker):
     def _check_changed_shard(self, _before, shard):
         if any(owner.damage_accepted for owner in shard.owners):
             self.open_injury(shard.id).may_lack_rows = True
-        self._check_shard(shard.id)
+        self.setbacks.update()
+        self.check_shard(shard.id)
 
-    def _check_shard(self, shard_id):
+    def check_shard(self, shard_id):
         if holes := self._find_holes(shard_id, self.list_required(shard_id)):
             self._points_of_shard[shard_id] -= holes.keys()
             self._locate(holes)

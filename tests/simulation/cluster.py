@@ -80,9 +80,20 @@ class Cluster:
         record = self.snapshot.verification(node.id)
         return 0 if record is None else max(record.starts, record.running_count)
 
+    def has_older_count(self, node):
+        return (node.read_gate().get("starts") or 0) < self.count_starts(node)
+
     def has_current_disk(self, node):
         """Whether the node runs, and has dealt with any older image."""
-        return node.is_ready and (node.read_gate().get("starts") or 0) >= self.count_starts(node)
+        return node.is_ready and not self.has_older_count(node)
+
+    def is_in_doubt(self, copy):
+        """Whether the copy does not pass for complete: its node is down, knows of an image or damage, or must pull."""
+        node, shard_id = copy.node, copy.shard_id
+        gate = node.program and node.program._gate
+        if not gate or self.has_older_count(node) or copy.is_known_damaged:
+            return True
+        return gate._doubts.doubts._find(shard_id, self.find_group(shard_id).mod_revision) is not None
 
     def was_disturbed(self, shard_id, since):
         """Whether any copy was damaged or removed since this time. Earlier knowledge of its rows is then worthless."""

@@ -1,7 +1,6 @@
-"""The lanes ``damage`` and ``old-image``. They spare no copy: not the last one, and none with rows of its own."""
+"""The lane ``damage``. It spares no copy: not the last one, and none with rows of its own."""
 
 import time
-from copy import deepcopy
 
 from etcdmeta.node.data.rows import compute_checksum
 from tests.simulation.clients import Client
@@ -13,9 +12,9 @@ from tests.simulation.world.threads import spawn
 
 
 class Damage:
-    def __init__(self, stage, cluster, operator, start, dice):
+    def __init__(self, stage, cluster, operator, dice):
         self._stage, self._cluster, self._checker = stage, cluster, stage.checker
-        self._operator, self._start = operator, start
+        self._operator = operator
         # A shard that has once lost its last copy heals in another way, so half of the seeds make that rare.
         self._waits_for_healing = dice.random() < 0.5
         observe(RowsOnDisk, "merge", self._note_refill)
@@ -62,7 +61,10 @@ class Damage:
     def _injure(self, copy):
         copy.damaged_at = scheduler.now
         copy.node.injured_shards.add(copy.shard_id)
-        return self._checker.open_injury(copy.shard_id)
+        injury = self._checker.open_injury(copy.shard_id)
+        injury.times.setdefault(copy.node.id, set())
+        self._checker.setbacks.update()
+        return injury
 
     def _touch(self, copy, dice):
         """A node prefers its own copy."""
@@ -71,45 +73,6 @@ class Damage:
         if dice.random() < 0.6:
             self._checker.check_listing(Client(copy.node), Listing())
         self._checker.check_read(Client(copy.node))
-
-    # --- Older images
-
-    def put_back_image(self, write_beside, dice):
-        """An image leaves a trace only if the node has raised its count of starts since."""
-        stage, node = self._stage, dice.choice(self._stage.nodes)
-        files, stored = node.disk.take_image(), deepcopy(node.stored)
-        starts = node.read_gate().get("starts")
-        # The steady writer soon gets the node marked in the newer shards, which hides what the image lacks there.
-        for shard_id in stored.rows:
-            write_beside(node.copy(shard_id), dice)
-        if not starts or stage.stopping.wait(dice.uniform(0, 2)):
-            return
-        with stage.holding(node):
-            has_new_rows = any(rows != stored.rows.get(shard_id) for shard_id, rows in node.stored.rows.items())
-            if not has_new_rows or node.times.raise_start_count > 60:
-                node.stop()
-                node.start()
-            stage.wait_until(
-                lambda: self._cluster.count_starts(node) > starts, f"{node.name} has not raised its count", 0.5
-            )
-            node.stop()
-            if dice.random() < 0.5:
-                files[node.data_dir.name] = node.disk.take_image()[node.data_dir.name]
-            self._replace_disk(node, files, stored)
-            time.sleep(dice.uniform(0, 1))
-            self._start(node, dice, share_without_etcd=0.7)
-            node.wait_until_ready()
-        self._checker.check_read(Client(node))
-
-    def _replace_disk(self, node, files, stored):
-        copies = [node.copy(shard.id) for shard in self._cluster.list_shards()]
-        before = {copy: copy.list_valid_rows() for copy in copies}
-        self._stage.count("older image", node.name)
-        node.put_back(files, stored)
-        for copy, rows in before.items():
-            injury = self._injure(copy)
-            injury.times[node.id] |= {row.time for row in set(rows).difference(copy.list_valid_rows())}
-            injury.undeleted.add(node.id)
 
 
 def _has_files(copy):

@@ -8,6 +8,7 @@ from tests.points_campaign.truncation import Truncation
 from tests.simulation.bursts import Bursts
 from tests.simulation.digests import Scans
 from tests.simulation.half_working import HalfWorkingNode
+from tests.simulation.images import Images
 from tests.simulation.lasting_faults import LastingFaults
 from tests.simulation.lost_machine import LostMachine
 from tests.simulation.races import RACES, play_races
@@ -43,7 +44,7 @@ def make_events(tools, of_nodes, aim, lanes):
         "no-erasure": faults.prevent_erasure,
         "errors": partial(faults.fail_calls, requests),
         "damage": aimed(damage.cause),
-        "old-image": partial(damage.put_back_image, load.write_beside),
+        "old-image": Images(tools, aim).cause,
         "clock": WrongClock(stage, of_nodes, log).cause,
         "lasting": aimed(LastingFaults(stage, tools.cluster, load).cause),
         HALF_WORKING: HalfWorkingNode(stage, tools.cluster, load).cause,

@@ -95,7 +95,7 @@ class Faults:
         with self._stage.busy[node]:
             if dice.random() < 0.4:
                 self._wait_for_sync(node, dice)
-            how = self._end_process(node, dice)
+            how = self.end_process(node, dice)
             if dice.random() < 0.3:
                 self._age_cache(node)
             self._last("crash", f"{node.name} {how}", dice, _DURATIONS if dice.random() < 0.2 else _SHORT_DURATIONS)
@@ -137,8 +137,8 @@ class Faults:
             syncs.acquire(timeout=2)
         time.sleep(dice.choice((0, node.disk.seconds)))
 
-    def _end_process(self, node, dice):
-        match dice.choice(("stop", "kill", "power", "power")):
+    def end_process(self, node, dice, ways=("stop", "kill", "power", "power")):
+        match dice.choice(ways):
             case "stop":
                 node.stop()
                 return "is stopped"

@@ -35,7 +35,7 @@ class Node(Machine):
         self.data_dir = self.disk.folder / "agent"
         self.stored = StoredShards()
         self.copy = cache(partial(Copy, self))
-        self.times, self.grace, self._ttl = options["times"], options["grace"], ttl
+        self.times, self.grace, self.ttl = options["times"], options["grace"], ttl
         self.has_had_older_image = False
         self.pauses = 0
         self.injured_shards = set()
@@ -103,7 +103,7 @@ class Node(Machine):
             advertise=f"{self.name}:{_AGENT_PORT}",
             insecure=True,
             endpoints=("etcd:2379",),
-            ttl=self._ttl,
+            ttl=self.ttl,
         )
         self.storage = self._storage_class(self.shards, self.disk, self.stored)
         with asyncio.Runner(loop_factory=SimulatedLoop) as runner:

@@ -12,6 +12,7 @@ from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.replication.gate import Gate, _is_pull, _Use
 from etcdmeta.replication.tickets import PULL_ANY_TOKEN
 from tests.points_campaign.node import wrap
+from tests.simulation.checks.doubt import check_note
 from tests.simulation.cluster import list_write_set
 from tests.simulation.probes import observe, require
 from tests.simulation.world.scheduler import scheduler
@@ -48,6 +49,7 @@ class GateChecks:
         """The gate decides after its last wait, by one of the snapshots that it has from then on."""
         copy = scheduler.fiber.process.machine.copy(ticket.shard_id)
         first = before = _Knowledge.of(gate, ticket.shard_id)
+        arrived_at = gate._doubts._now()
         for step in original(gate, use, ticket):
             yield step
             before = _Knowledge.of(gate, ticket.shard_id)
@@ -57,6 +59,8 @@ class GateChecks:
         objections = [_find_objection(certain._replace(snapshot=each), use, ticket) for each in snapshots]
         admits = f"the gate admits a request to {use.name.lower()} {copy}"
         require("" in objections, f"{admits}, although {objections[-1]}")
+        if use is _Use.WRITE and not copy.node.clock_error:
+            check_note(copy, arrived_at)
         if _is_pull(ticket):
             self._moments.note("pull", copy)
             return
@@ -135,6 +139,7 @@ def _check_count_is_durable(node, *_):
     require(
         node.read_synced_gate().get("starts") == starts, f"a power failure could lose start {starts} of {node.name}"
     )
+    require("doubt_from" in node.read_gate(), f"an image of {node.name} with start {starts} would pass for a stop")
 
 
 def _check_count_is_timely(node, _job):

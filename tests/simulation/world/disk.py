@@ -120,8 +120,8 @@ class Disk:
         self.put_back(self._find_survivor(self._find_inode(self.folder), self.folder, loss, lost))
         return lost
 
-    def take_image(self):
-        return self._find_survivor(self._find_inode(self.folder), self.folder, loss=0, lost=[])
+    def take_image(self, loss=0):
+        return self._find_survivor(self._find_inode(self.folder), self.folder, loss, lost=[])
 
     def put_back(self, image):
         shutil.rmtree(self.folder)

@@ -10,7 +10,7 @@ from etcdmeta.cache.builder import SnapshotLoader, apply_revision
 from etcdmeta.consensus.base import WAITS_FOR_CONNECTION, Ambiguous, Compacted, FutureRevision, Strategy
 from etcdmeta.consensus.local.client import LOCAL_ENDPOINT, LocalCluster, LocalStrategy
 from etcdmeta.errors import EtcdMetaError, StoreClosed, Unavailable
-from etcdmeta.records.keys import Keyspace
+from etcdmeta.records.keys import Keyspace, liveness
 from etcdmeta.records.transaction import WatchResponse
 from tests.simulation.world.network import Pipe
 from tests.simulation.world.scheduler import Machine, scheduler
@@ -52,6 +52,11 @@ class Etcd:
         if not hasattr(answer, "header"):
             return answer
         return answer._replace(header=answer.header._replace(raft_term=self._raft_term))
+
+    def end_lease(self, node_id):
+        """For a node whose process has ended, as if its lease had been about to expire."""
+        for kv in self.execute("read", _KEYSPACE.absolute(liveness(node_id))).kvs if self.is_up else ():
+            self.execute("revoke_lease", kv.lease)
 
     def compact(self):
         with suppress(Compacted):
