@@ -17,7 +17,7 @@ from etcdmeta.errors import InvalidInput, NodeUnavailable
 from etcdmeta.model.catch_up import NoCatchUp, why_no_catch_up
 from etcdmeta.model.damage import must_step_back
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
-from etcdmeta.model.doubted_shards import warn_of_ended_doubts
+from etcdmeta.model.doubted_shards import describe_pulling, list_pulling, warn_of_ended_doubts
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.health import is_copy_advancing
 from etcdmeta.model.leftover_files_rules import find_discarded, find_places
@@ -46,7 +46,7 @@ _OWNERS_PER_TRANSACTION = 25
 
 
 def prepare_copy(store: MetaStore, shard: int, source: int | str, target: int | str) -> PreparedChange:
-    """Prepare to copy a shard to one more node. Raises `NodeUnavailable` if source or target is down."""
+    """Prepare to copy a shard to one more node. Raises `NodeUnavailable` if a node is down, or must pull first."""
     snapshot = require_cluster(store, store.snapshot())
     command = BeginCopy(shard_id=shard, source=snapshot.node(source).id, target=snapshot.node(target).id)
     store.plan(command)  # its errors come first
@@ -58,6 +58,13 @@ def prepare_copy(store: MetaStore, shard: int, source: int | str, target: int | 
                 rule="a copy needs a source and a target that are up",
                 remedy=f"start its {part_to_start(snapshot, node.id)}, or choose another node: `etcdmeta node list`",
             )
+    if command.source in list_pulling(snapshot, snapshot.shard(shard)):
+        raise NodeUnavailable(
+            f"cannot copy now: {describe_pulling(shard, [command.source])}",
+            value=command.source,
+            rule="a copy in doubt is no source until it has pulled",
+            remedy=f"try again in a moment, or choose another source: `etcdmeta shard explain {shard}`",
+        )
     warnings = _review_copy(snapshot, shard, command.target)
     return PreparedChange(store, [command], "", warnings + describe_missing_agents(snapshot, {command.target}))
 

@@ -5,12 +5,14 @@ from unittest.mock import patch
 
 import pytest
 
+from etcdmeta.admin.shards import prepare_copy
 from etcdmeta.commands.doubts import ReportDoubts
 from etcdmeta.commands.file_check import RequestFileCheck
 from etcdmeta.copies.doubt_reports import DoubtReporting
 from etcdmeta.copies.file_checking import FileChecking
 from etcdmeta.copies.node_jobs import NodeJobs
 from etcdmeta.copies.verification_schedule import VerificationSchedule
+from etcdmeta.errors import NodeUnavailable
 from etcdmeta.model.plans import Move
 from etcdmeta.services.applier import PlanApplier
 from tests.rigs.parts import sharing_rig
@@ -79,3 +81,16 @@ def test_the_answer_to_a_file_check_comes_after_the_report_of_the_doubts(site, m
     site.store.execute(RequestFileCheck(node_id=1))
     site.store.wait_for(lambda now: now.verification(1).current_file_check.answered, TIMEOUT)
     assert was_sent_early == [False]
+
+
+def test_a_source_that_must_pull_is_refused_and_costs_a_running_copy_no_retries(site):
+    target = site.add_node().id
+    for _ in range(2):
+        site.store.begin_copy(1, 1, target)
+        site.store.fail_owner(1, target, "refused")
+    site.store.begin_copy(1, 1, target)
+    report_doubts(site, 1, 1)
+    site.store.fail_owner(1, target, "in doubt")
+    assert site.store.read_consistent().shard(1).owner(target).failed_copies == 1
+    with pytest.raises(NodeUnavailable, match="in doubt on n1"):
+        prepare_copy(site.store, 1, 1, target)
