@@ -1,6 +1,7 @@
 """Agents and nodes of the real previous release are replaced by today's, one by one, while clients write."""
 
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -18,14 +19,17 @@ import pytest
 from etcdmeta import MetaStore, admin, new_operation_id
 from etcdmeta.commands.custom_record import SetRecord
 from etcdmeta.commands.replication import MarkMissedWrites
-from etcdmeta.demo.nodes import reference_nodes
+from etcdmeta.demo.nodes import ReferenceNode, reference_nodes
 from etcdmeta.demo.writer import Writer, ask_node
 from etcdmeta.errors import OutcomeUnknown, Unavailable
+from etcdmeta.model.doubts import find_report
 from etcdmeta.model.durations import DAY
 from etcdmeta.store.token_file import read_token
 from etcdmeta.testing.stores import make_certificates
 from etcdmeta.version import PREVIOUS_RELEASE, __version__
+from tests.benchmarks.processes import pid_of
 from tests.docs.pages import ROOT, read_blocks
+from tests.doubt.images import first_answer, take_image
 from tests.reference import guide
 from tests.store.worlds import wait_until
 
@@ -34,6 +38,7 @@ pytestmark = [pytest.mark.long, pytest.mark.xdist_group("previous release")]
 PREVIOUS_COMMIT = "f5efad2d"
 SECONDS = 120
 ASKS_FOR_UPGRADE = "the upgrade is not finished"
+HAS_DOUBTS = "has copies in doubt"
 PATIENT_NODE = str(Path(__file__).with_name("patient_node.py"))
 
 
@@ -184,7 +189,8 @@ def list_marks(store):
 def test_nodes(previous, etcd_cluster_factory, tmp_path):
     """On loopback without TLS, beside an etcd with a password, so the nodes get tokens. Only a stopped one is marked.
 
-    Each restart follows the manual. In between, nodes of both releases delete, move and catch up.
+    Each restart follows the manual. In between, nodes of both releases delete, move and catch up. An upgraded node
+    is never in doubt at first. After a crash, it pulls from the previous release, or is rolled back.
     """
     etcd = etcd_cluster_factory(1, extra_args=["--bcrypt-cost=4"])
     etcd.enable_auth("correct-horse")
@@ -242,13 +248,39 @@ def test_nodes(previous, etcd_cluster_factory, tmp_path):
             other = next(each for each in nodes if each is not node)
             ask(other, "/query?db=metrics&q=DROP+MEASUREMENT+gone", "")  # The stopped node has some of these points.
 
-        def restart(node, release):
+        def kill(node):
+            """The next start would wait a minute for the end of the lease."""
+            node.kill()
+            etcd.etcdctl("lease", "revoke", re.findall(r"is live as \S+ lease (\w+)", node.output())[-1])
+
+        def return_from_an_image(node):
+            """Nothing else writes this database, so the node is not marked there."""
+            store.create_database("quiet", replicas=3, shards_per_group=1)
+            ask(node, "/write?db=quiet", "air n=1i 1")
+            put_back = take_image(pid_of(node), node.folder)
+            ask(node, "/write?db=quiet", "air n=2i 2")
+            admin.start_maintenance(store, node.id, duration="30m")
+            with stopping(node):
+                kill(node)
+                put_back()
+                site.start(node, TODAY)
+                node.wait_until_ready()
+                read = partial(as_stranger, node.host, "/read?db=quiet")
+                assert first_answer(lambda: answer.text if (answer := read()).is_success else None).count("air") == 2
+            (shard,) = store.snapshot().policy("quiet", "").group_at(1).shards
+            wait_until(lambda: f"has pulled shard {shard.id} from" in node.output(), "the node has pulled", SECONDS)
+            assert HAS_DOUBTS in node.output()
+            store.wait_for(lambda snapshot: not find_report(snapshot, node.id).has_doubts, SECONDS)
+            assert f"n{node.id}" in site.run(previous, "node list")
+
+        def restart(node, release, end=ReferenceNode.stop):
             assert admin.ok_to_stop(store, node.id, wait=True, timeout=SECONDS).ok
             admin.start_maintenance(store, node.id, duration="30m")
             with stopping(node):
-                node.stop()
+                end(node)
                 miss_writes(node)
                 site.start(node, release)
+            assert HAS_DOUBTS not in node.output()
             check_points()
             write_from_each_to_each()
             assert probe_between_nodes() == [400, 400, 400]
@@ -256,13 +288,15 @@ def test_nodes(previous, etcd_cluster_factory, tmp_path):
         with writer:
             writer.wait_for_more(30)
             restart(first, TODAY)
-            shard = next(each for each in next(store.snapshot().groups()).shards if not each.owner(first.id))
+            return_from_an_image(first)
+            shards = (each for group in store.snapshot().groups() for each in group.shards)
+            shard = next(each for each in shards if not each.owner(first.id))
             source = shard.owners[0].node_id
             site.run(previous, f"shard copy {shard.id} --from n{source} --to n{first.id}")
             site.run(TODAY, f"shard wait {shard.id} --for active")
             store.remove_owner(shard.id, source)
             restart(second, TODAY)
-            restart(first, previous)
+            restart(first, previous, end=kill)  # Its gate's file has no proof of a stop.
             site.check_that_the_upgrade_waits()
             restart(third, TODAY)
             restart(first, TODAY)

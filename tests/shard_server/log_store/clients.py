@@ -130,6 +130,13 @@ class Clients:
             rows_of[snapshot.route("logs", "", time, series=source).shard.id].add((time, source, line))
         return rows_of
 
+    def has_all_rows(self, node):
+        """Files that a pull is changing may seem damaged."""
+        with self.paused(), suppress(ShardDamaged):
+            owned = (shard.id for shard in self._cluster.shards() if shard.owner(node.id))
+            return all(self.sort_by_shard()[shard_id] <= node.read_files(shard_id) for shard_id in owned)
+        return False
+
     def require_healed(self):
         """Waits until each owner serves. Then it must have every acknowledged row, and each node must find them all."""
 

@@ -5,6 +5,7 @@ import shutil
 from typing import NamedTuple
 
 from etcdmeta.model.start_counts import find_start_count
+from tests.doubt.images import take_image
 from tests.rigs.waiting import TIMEOUT, wait_until
 
 PAGE_BYTES = 4096
@@ -87,18 +88,16 @@ class Faults:
             assert self._clients.sort_by_shard()[victim.shard_id] - node.read_files(victim.shard_id)
             node.start()
 
-    def recent_image_after_a_crash(self):
-        """The node cannot notice this one, so the operator says it."""
-        node, image = self._choose_victim().node, self._cluster.folder / "image"
-        with self._clients.paused():
-            shutil.copytree(node.shards, image, ignore=shutil.ignore_patterns(".gate*"))  # They come and go.
+    def recent_image(self):
+        """It is from any moment under writes, and the clients keep searching while the node returns."""
+        node = self._choose_victim().node
+        put_back = take_image(node.process.pid, node.shards.parent)
         self._clients.wait_for_more()
-        with self._clients.paused():
-            node.kill()
-            shutil.rmtree(node.shards)
-            image.rename(node.shards)
-            (node.shards / "gate").unlink()
-            node.start("lost")
+        self._choose(node.kill, node.stop)()
+        put_back()
+        node.start()
+        self._clients.wait_for_more()
+        wait_until(lambda: self._clients.has_all_rows(node))
 
     def corrupt_file(self):
         victim = self._choose_victim()
@@ -182,7 +181,7 @@ FAULTS = (
     Faults.kill,
     Faults.wiped_folder,
     Faults.older_image,
-    Faults.recent_image_after_a_crash,
+    Faults.recent_image,
     Faults.corrupt_file,
     Faults.source_dies_during_a_copy,
     Faults.restore_of_etcd_and_recovery,

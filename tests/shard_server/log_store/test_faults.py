@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 RANDOM_FAULTS = 20
 FAULTS_IN_CI = (
-    Faults.recent_image_after_a_crash,
+    Faults.recent_image,
     Faults.corrupt_file,
     Faults.source_dies_during_a_copy,
     Faults.restore_of_etcd_and_recovery,
