@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from etcdmeta.model.doubts import list_sources
+from etcdmeta.model.doubts import find_doubt
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.snapshot import Snapshot
 
@@ -13,9 +13,13 @@ DELETED_FOR_SIZE: Final = "its files were deleted for the max size of its policy
 
 
 def has_other_intact_copy(shard: Shard, node_id: int, snapshot: Snapshot | None = None) -> bool:
-    """Whether an undamaged owner on another node serves the shard. With ``snapshot``, it must be a source now."""
-    owners = shard.intact_owners() if snapshot is None else list_sources(snapshot, shard)
-    return any(other.node_id != node_id for other in owners)
+    """Whether an undamaged owner on another node serves the shard. With ``snapshot``, it must be a source now.
+
+    A pull from this node does not count against that, because nobody waits for it once its damage is recorded.
+    """
+    others = [other for other in shard.intact_owners(snapshot) if other.node_id != node_id]
+    doubts = (None if snapshot is None else find_doubt(snapshot, shard, other) for other in others)
+    return any(doubt is None or {node_id}.issuperset(doubt.sources) for doubt in doubts)
 
 
 def may_confirm_writes(shard: Shard, node_id: int) -> bool:

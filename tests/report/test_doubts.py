@@ -79,6 +79,11 @@ def test_a_damaged_copy_stays_until_another_has_pulled(rule, damaged):
     assert rule(cluster.snapshot(), cluster.snapshot().shard(1), damaged)
 
 
+def test_an_owner_steps_back_with_the_report_of_its_damage_although_another_would_pull_from_it():
+    snapshot = gated(owner(1), owner(2)).doubt(1, 1).snapshot()
+    assert must_step_back(snapshot, snapshot.shard(1), owner(2))
+
+
 # --- Removal
 
 
