@@ -66,7 +66,8 @@ class Cluster(PartsRig):
         """Returns a function that puts it back."""
         node = self.nodes[node_id]
         disk, points = node.gate_file.parent, deepcopy(node.points)
-        image = shutil.copytree(disk, disk.with_name(f"image-{node_id}-{time.monotonic_ns()}"))
+        image = disk.with_name(f"image-{node_id}-{time.monotonic_ns()}")
+        shutil.copytree(disk, image, ignore=shutil.ignore_patterns("*.new"))
 
         def put_back():
             shutil.rmtree(disk)
