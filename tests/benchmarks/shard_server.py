@@ -111,8 +111,8 @@ def run_requests(scale):
 
 
 @contextmanager
-def start_cluster():
-    """Yields a store, and a function that makes a `NodeProcess`."""
+def start_cluster(program=(__name__,)):
+    """Yields a store, and a function that makes a `NodeProcess`. ``program``: a module, and its first arguments."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(prefix="etcdmeta-bench-")))
         etcd = stack.enter_context(Cluster(1, unsafe_no_fsync=True))
@@ -121,7 +121,7 @@ def start_cluster():
         def make_node():
             lease = PortLease("127.0.0.1", 1)
             stack.callback(lease.release)
-            node = NodeProcess(folder / str(lease.ports[0]), f"127.0.0.1:{lease.ports[0]}", etcd.endpoints[0])
+            node = NodeProcess(program, folder / str(lease.ports[0]), f"127.0.0.1:{lease.ports[0]}", etcd.endpoints[0])
             stack.callback(node.stop)
             return node
 
@@ -129,9 +129,9 @@ def start_cluster():
 
 
 class NodeProcess:
-    def __init__(self, folder, host, endpoint):
+    def __init__(self, program, folder, host, endpoint):
         self.folder = folder
-        self._command = [sys.executable, "-m", "tests.benchmarks.shard_server", folder, host, endpoint]
+        self._command = [sys.executable, "-m", *program, folder, host, endpoint]
         self._process = None
 
     def start(self):
@@ -143,6 +143,10 @@ class NodeProcess:
     def stop(self):
         if self._process is not None and self._process.poll() is None:
             self._process.communicate(timeout=TIMEOUT)
+
+    def kill(self):
+        self._process.kill()
+        self._process.communicate()
 
     def ask(self, method, argument):
         print(json.dumps([method, argument]), file=self._process.stdin, flush=True)

@@ -7,6 +7,7 @@ from tests.benchmarks import (
     applying,
     cold_start,
     commands,
+    crashes,
     custom_records,
     deadlines,
     delivery,
@@ -73,6 +74,7 @@ MAIN_RUN = _METADATA | _SHARD_SERVER | _REFERENCE_NODE
 
 TOPICS: dict[str, Topic] = MAIN_RUN | {
     "old_shards_week": week.run,
+    "crashes": crashes.run,
     "snapshot": snapshot.run,
     "memory_gc": memory_gc.run,
     "custom_records": custom_records.run,
