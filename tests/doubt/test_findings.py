@@ -1,8 +1,11 @@
-"""Faults of the rule for copies in doubt that were found with the simulation's images."""
+"""Parts of the rule for copies in doubt whose situation is too rare for the simulation."""
 
 import pytest
 
 from etcdmeta.commands.damage import CountWithoutPush
+from etcdmeta.model.doubts import find_report
+from etcdmeta.replication.doubts import DoubtedCopy, Doubts
+from etcdmeta.replication.gate import find_gate_doubts
 from tests.doubt.cluster import Cluster
 from tests.store.worlds import etcd_world
 
@@ -23,3 +26,22 @@ def test_an_image_with_a_new_count_has_no_proof_of_the_last_stop(cluster):
     cluster.lose(1, "late")
     node.open_gate()
     assert cluster.read(1) is None
+
+
+def test_an_answer_names_a_write_that_has_outlasted_its_note(cluster, monkeypatch):
+    cluster.age_notes()
+    gate = cluster.nodes[2].gate
+    monkeypatch.setattr(find_gate_doubts(gate), "is_noted", lambda _shard_id: True)
+    with gate.admit(cluster.ticket(2)):
+        cluster.kill(1)
+        cluster.start_node(1)
+        cluster.store.wait_for(lambda now: find_report(now, 2).answered_revision)
+        assert find_report(cluster.store.latest(), 2).has_written(cluster.shard)
+
+
+def test_a_doubt_that_has_ended_by_an_old_cache_returns_if_the_group_has_changed():
+    doubts = Doubts(0, has_all_shards=True)
+    for shard_id in (1, 2):
+        doubts.end(DoubtedCopy(shard_id, origin=10))
+    doubts.list_shards({1: 10, 2: 11})
+    assert doubts.list_copies() == [DoubtedCopy(2, origin=11)]

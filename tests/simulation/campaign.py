@@ -151,7 +151,7 @@ class Campaign:
         self._operator = Operator(self.stage, self._cluster, self._pushes)
         GateChecks(self._cluster, self._moments)
         OwnerChecks(self._cluster)
-        DoubtChecks(self.checker)
+        DoubtChecks(self._cluster, self.checker)
         DeletionChecks(self._cluster, self.stage)
         FileChecks(self._cluster, self.checker.figures)
         observe_tombstones()

@@ -139,7 +139,11 @@ class Images:
             if away:
                 for _ in range(2):
                     self._use_alone(dice.choice(victims).copy(shard_id), dice)
-                with self._cluster.etcd.holding_events(dice.choice(([], victims))):
+                with ExitStack() as faults:
+                    if dice.random() < 0.5:  # The images miss the return of the others, whose readers turn to them.
+                        faults.enter_context(self._cluster.etcd.holding_events(victims))
+                        for node in away:
+                            faults.enter_context(node.disk.failing(shard_id, share=1))
                     self._start_all(away, shard_id, victims, dice)
         stage.checker.check_read(Client(dice.choice(victims)))
         stage.checker.check_disks()
@@ -208,5 +212,5 @@ class Images:
             if dice.random() < 0.3:
                 spawn("request", dice.choice((load.write_beside, self._tools.operator.move)), copy, dice)
             for _ in range(_READS):
-                spawn("reader", load.read_from, copy, dice, Client(node if node in victims else dice.choice(victims)))
+                spawn("reader", load.read_from, copy, dice, Client(dice.choice((node, node, *victims))))
                 time.sleep(dice.uniform(0, 0.6))

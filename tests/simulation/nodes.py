@@ -37,6 +37,8 @@ class Node(Machine):
         self.copy = cache(partial(Copy, self))
         self.times, self.grace, self.ttl = options["times"], options["grace"], ttl
         self.has_had_older_image = False
+        self.written_at = {}
+        """When the gate has last admitted a write to each shard of the present disk, by the node's clock."""
         self.pauses = 0
         self.injured_shards = set()
         """Those whose copies a fault has ever damaged here."""
@@ -66,7 +68,7 @@ class Node(Machine):
         """Gives the stopped node an older image of its disk."""
         self.disk.put_back(files)
         self.stored, self.has_had_older_image = stored, True
-        self._invariants = Invariants(self)
+        self.written_at, self._invariants = {}, Invariants(self)
 
     def start(self):
         self.has_power, self.is_stopping = True, False

@@ -1,5 +1,6 @@
 """The rules of "Copies in doubt" whose breach would show only after several further faults."""
 
+from etcdmeta.copies import pull_plans
 from etcdmeta.copies.start_count import StartCount
 from etcdmeta.replication.doubts import Doubts
 from etcdmeta.replication.gate import Gate, _Use
@@ -9,17 +10,30 @@ from tests.simulation.world.storage import RowsOnDisk
 
 
 class DoubtChecks:
-    def __init__(self, checker):
+    def __init__(self, cluster, checker):
+        self._cluster, self._start_revisions = cluster, {}
         self._checker, self._list_losses = checker, checker.setbacks.list_unrepaired
         self._uncounted = set()
         """The gates that have confirmed a write since they last raised their count of starts."""
+        observe(GateDoubts, "__init__", self._note_start)
+        observe(pull_plans, "_adds_nothing", self._check_answer)
         observe(Doubts, "end", self._check_end)
         observe(GateDoubts, "renew", self._check_time)
+        observe(GateDoubts, "list_written", _check_list)
         observe(Gate, "_leave", self._note_write)
         observe(Gate, "count_start", self._note_count)
         observe(RowsOnDisk, "merge", self._excuse_outdated_write)
         observe(StartCount, "step", self._check_raise)
         observe(StartCount, "prove_stop", self._check_proof)
+
+    def _note_start(self, node, *_):
+        self._start_revisions[node] = self._cluster.snapshot.revision
+
+    def _check_answer(self, node, snapshot, shard, _owner, partner, _question):
+        if (yield):
+            _, answered_at, _ = snapshot.tables.starts[partner.node_id]
+            spares = f"{node.copy(shard.id)} spares the pull from node {partner.node_id}"
+            require(answered_at > self._start_revisions[node], f"{spares} by an answer from before its start")
 
     def _check_end(self, _node, _doubts, copy):
         yield
@@ -65,6 +79,13 @@ class DoubtChecks:
             proves = f"{node.name} leaves the proof of an orderly stop"
             require(job._gate not in self._uncounted, f"{proves} without a count of its last writes")
             require(not self._list_losses(node), f"{proves}, although it lacks what an image has taken")
+
+
+def _check_list(node, _keeper, since):
+    written = {shard_id for shard_id, at in node.written_at.items() if at >= since}
+    listed = yield
+    left_out = set() if listed is None else written.intersection(node.written_at) - listed
+    require(not left_out, f"{node.name} does not say that it has lately written the shards {sorted(left_out)}")
 
 
 def check_note(copy, at):

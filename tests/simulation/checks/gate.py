@@ -27,10 +27,15 @@ class _Knowledge(NamedTuple):
     floor: int
     starts: int | None
     is_damaged: bool
+    pulled: frozenset[int] | None
+    """The owners from which a copy in doubt has pulled."""
 
     @classmethod
     def of(cls, gate, shard_id):
-        return cls(gate._store.latest(), gate._floor.generation, gate._file.starts, shard_id in gate.damaged_shards())
+        snapshot, is_damaged = gate._store.latest(), shard_id in gate.damaged_shards()
+        origin = snapshot.find_shard(shard_id) and snapshot.group_of_shard(shard_id).mod_revision
+        doubted = origin and gate._doubts.doubts._find(shard_id, origin)
+        return cls(snapshot, gate._floor.generation, gate._file.starts, is_damaged, doubted and doubted.pulled)
 
 
 class GateChecks:
@@ -49,19 +54,24 @@ class GateChecks:
         """The gate decides after its last wait, by one of the snapshots that it has from then on."""
         copy = scheduler.fiber.process.machine.copy(ticket.shard_id)
         first = before = _Knowledge.of(gate, ticket.shard_id)
-        arrived_at = gate._doubts._now()
+        arrived_at, running = gate._doubts._now(), _list_writes(gate, ticket.shard_id)
         for step in original(gate, use, ticket):
             yield step
             before = _Knowledge.of(gate, ticket.shard_id)
         after = _Knowledge.of(gate, ticket.shard_id)
         certain = before._replace(starts=after.starts, is_damaged=before.is_damaged and after.is_damaged)
+        is_sure = None in (before.pulled, after.pulled)
+        certain = certain._replace(pulled=None if is_sure else before.pulled | after.pulled)
         snapshots = self._cluster.list_snapshots(before.snapshot, after.snapshot)
         objections = [_find_objection(certain._replace(snapshot=each), use, ticket) for each in snapshots]
         admits = f"the gate admits a request to {use.name.lower()} {copy}"
         require("" in objections, f"{admits}, although {objections[-1]}")
         if use is _Use.WRITE and not copy.node.clock_error:
             check_note(copy, arrived_at)
+            copy.node.written_at[copy.shard_id] = arrived_at
         if _is_pull(ticket):
+            is_early = any(each is other for each in running for other in _list_writes(gate, ticket.shard_id))
+            require(not is_early, f"{admits} for a pull, although an earlier write is still running")
             self._moments.note("pull", copy)
             return
         if use in (_Use.EXPORT, *_REMOVALS):
@@ -71,6 +81,7 @@ class GateChecks:
             copy.export_token = max(copy.export_token, ticket.token)
         if use in _REMOVALS:
             copy.removal_began_at = scheduler.now
+            copy.node.written_at.pop(copy.shard_id, None)
 
     def _check_exit(self, node, gate, use, ticket, has_succeeded):
         copy = node.copy(ticket.shard_id)
@@ -84,6 +95,10 @@ class GateChecks:
             shards = [each.shard(copy.shard_id) for each in self._cluster.list_snapshots(before, node.snapshot)]
             is_last = any(_is_last_copy(shard, node.id) for shard in shards)
             require(is_last, f"the damaged {copy} confirms a write beside an intact owner")
+
+
+def _list_writes(gate, shard_id):
+    return [ticket for use, ticket in gate._inside.get(shard_id, ()) if use is _Use.WRITE]
 
 
 def _find_objection(known, use, ticket):
@@ -104,7 +119,15 @@ def _find_objection(known, use, ticket):
         return "the owner's status forbids that"
     if use is _Use.WRITE and ticket.token < shard.last_attempt:
         return "the write misses the new copy"
-    return _find_damage_objection(known, use, shard, ticket.node_id)
+    return _find_damage_objection(known, use, shard, ticket.node_id) or _find_doubt_objection(known, use, shard, ticket)
+
+
+def _find_doubt_objection(known, use, shard, ticket):
+    if known.pulled is None or use is _Use.WRITE or ticket.token == PULL_ANY_TOKEN:
+        return ""
+    asked = {ticket.node_id, *known.pulled}
+    must_pull = any(owner.node_id not in asked for owner in shard.intact_owners(known.snapshot))
+    return "the copy is in doubt" if must_pull or _is_pull(ticket) else ""
 
 
 def _find_damage_objection(known, use, shard, node_id):

@@ -135,7 +135,7 @@ class OwnerChecks:
         require(tombstones.issubset(copy.tombstones), f"a copy ends although {copy} lacks a tombstone of its source")
         owner = job.shard.owner(node.id)
         is_returning = job._is_pull or (owner.is_catching_up and owner.has_served)
-        trusts_digests = is_returning and not owner.damage
+        trusts_digests = job._is_pull or (is_returning and not owner.damage)
         is_injured = any(copy.shard_id in each.node.injured_shards for each in (copy, source))
         is_doubtful = any(copy.shard_id in each.node.doubtful_digests for each in (copy, source))
         if not (trusts_digests and (is_injured or is_doubtful)):
