@@ -102,6 +102,8 @@ class LeftoverList:
         if level_of(snapshot.disk_usage(context.node_id)) not in (None, DiskLevel.BELOW_LOW):
             return None
         moved = {shard_id for shard_id, origin in origins.items() if origin is Origin.MOVED}
+        # Deleted files have no origin, and `health` warns of their problem for as long as it is listed.
+        moved.update(shard_id for batch in record.batches if batch.problem for shard_id in batch.shards)
         if _find_fates(batches, moved) != _find_fates(record.batches, moved):
             return None
         dropped = {shard_id for shard_id, origin in origins.items() if origin is Origin.DROPPED}

@@ -10,6 +10,7 @@ import pytest
 
 from etcdmeta.admin import leftovers, verification
 from etcdmeta.commands.cluster import RaiseLedgerFloor
+from etcdmeta.commands.leftovers import ReportLeftovers
 from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.copies import verifying
 from etcdmeta.copies.context import JobContext
@@ -18,6 +19,7 @@ from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.copies.verification_progress import find_progress_period
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.entities import Liveness
+from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.report_schedule import Pace, ReportSchedule
 from etcdmeta.model.verification_record import Verification, VerificationAnswer
 from etcdmeta.records import keys
@@ -170,6 +172,16 @@ def test_leftovers_of_a_deleted_group_wait_for_the_turn_but_moved_ones_do_not(cl
     store.wait_for(lambda now: (record := now.leftovers(1)) and record.shard_ids == {expired, moved})
     store.drop_database("d")  # both are listed, so only their times change
     turns.wait_for_refusals()
+
+
+@pytest.mark.long
+def test_the_end_of_a_problem_with_leftovers_does_not_wait_for_the_turn(cluster, turns):
+    store, shard = cluster.store, cluster.create_shard()
+    store.remove_owner(shard, 1, force=True, reason="test")
+    batches = (LeftoverBatch(shards=(shard,), problem="node 2 is down"),)
+    store.execute(ReportLeftovers.of(Leftovers(node_id=1, epoch=store.latest().cluster.epoch, batches=batches)))
+    cluster.nodes[1].start(can_share=False, look_every=0.02)  # It has no files of the shard.
+    store.wait_for(lambda now: not (record := now.leftovers(1)) or not record.batches)
 
 
 @pytest.mark.long
