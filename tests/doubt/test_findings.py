@@ -6,6 +6,7 @@ from etcdmeta.commands.damage import CountWithoutPush
 from etcdmeta.model.doubts import find_report
 from etcdmeta.replication.doubts import DoubtedCopy, Doubts
 from etcdmeta.replication.gate import find_gate_doubts
+from etcdmeta.replication.reads import ShardFinder
 from tests.doubt.cluster import Cluster
 from tests.store.worlds import etcd_world
 
@@ -45,3 +46,13 @@ def test_a_doubt_that_has_ended_by_an_old_cache_returns_if_the_group_has_changed
         doubts.end(DoubtedCopy(shard_id, origin=10))
     doubts.list_shards({1: 10, 2: 11})
     assert doubts.list_copies() == [DoubtedCopy(2, origin=11)]
+
+
+def test_a_consistent_read_demands_that_the_gate_knows_of_the_return_of_its_partner(cluster):
+    cluster.nodes[1].stop()  # so that it reports nothing after the return
+    cluster.kill(2)
+    cluster.set_live(2)
+    snapshot = cluster.store.read_consistent()
+    (read,) = ShardFinder(None).find_in_groups(snapshot, [snapshot.group_of_shard(cluster.shard)], None, True)
+    _, _, returned_at = snapshot.tables.liveness[2]
+    assert {to.node_id: to.ticket.revision for to in read.owners}[1] >= returned_at

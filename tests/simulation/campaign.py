@@ -93,7 +93,7 @@ _SHORT_TIMES = {
 DEFAULTS = ("default", "late")
 """With these, the database names no replicas, and most requests no ``min_copies``."""
 _LARGE_SIZES = (21, 50, 1000, 1000)
-_MOVING_LANES = {"move", "burst", *RACES}
+_MOVING_LANES = {"move", "burst", "old-image", *RACES}
 _PATIENCE_SECONDS = 300.0
 _SHORT_PATIENCE_SECONDS = 100.0
 _CENSUS_SECONDS = 10.0

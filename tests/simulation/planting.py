@@ -25,6 +25,7 @@ class Rule(NamedTuple):
     """A documented rule, with the ``edits`` that break it.
 
     ``unchecked``: why the simulation does not notice that. Such a rule needs no edits, and names an ordinary ``test``.
+    ``only``: the events with which to look for it, if too few seeds have them.
     """
 
     name: str
@@ -32,6 +33,7 @@ class Rule(NamedTuple):
     edits: tuple[Edit, ...] = ()
     unchecked: str = ""
     test: str = ""
+    only: str = ""
 
 
 def _load_rules():

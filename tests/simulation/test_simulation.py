@@ -107,5 +107,6 @@ def test_a_planted_mistake_is_found(run, mistake, events, finding):
 @pytest.mark.parametrize("mistake", [name for name, rule in RULES.items() if not rule.unchecked and name not in RARE])
 def test_each_broken_rule_is_found(run, mistake):
     """An error of Python would only show that the edit no longer fits."""
-    result = run(f"scripts/simulate --seed 1 --minutes 12 --plant {mistake}")
+    only = RULES[mistake].only and f"--only {RULES[mistake].only}"
+    result = run(f"scripts/simulate --seed 1 --minutes 12 --plant {mistake} {only}")
     assert not re.search("(Name|Attribute|Type)Error", read_finding(result))
