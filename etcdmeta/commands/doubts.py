@@ -70,7 +70,7 @@ class ReportDoubts(Command):
         if self.shards:
             return f"has {pluralize(len(self.shards), 'shard')} in doubt" + f"; {self.problem}" * bool(self.problem)
         if self.answered_revision:
-            return f"has lately written {pluralize(len(self.written_shards), 'shard')}, and has none in doubt"
+            return "has no shard in doubt, and has told a crashed node which shards to pull"
         return "has no shard in doubt"
 
 

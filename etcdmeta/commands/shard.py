@@ -30,7 +30,7 @@ from etcdmeta.errors import (
     StaleAttempt,
     TransitionRefused,
 )
-from etcdmeta.model.doubted_shards import describe_pulling, list_dependents, list_pulling
+from etcdmeta.model.doubted_shards import describe_pulling, list_dependents, list_pulling, warn_of_ended_doubts
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress, ShardOwner
 from etcdmeta.model.leftover_files_rules import describe_discarded, find_discarded
@@ -301,6 +301,7 @@ def remove_owner(edit: ShardEdit, owner: ShardOwner) -> PreparedTransaction:
     edit.remove_owner(owner.node_id)
     has_owners = bool(edit.shard.owners)
     notices = [] if has_owners else [f"shard {edit.shard.id} has no owners any more"]
+    notices += warn_of_ended_doubts(edit.context.snapshot, owner.node_id, [edit.shard.id])
     transaction = edit.build(describe_removal(edit, owner), owner, notices)
     return replace(transaction, lasting=not has_owners)  # the ledger must show who removed the last owner
 
@@ -525,7 +526,7 @@ class RemoveOwner(Command):
         self._check_remaining_owners(edit, rule)
         edit.require_policy_unchanged()
         edit.remove_owner(owner.node_id)
-        notices = []
+        notices = warn_of_ended_doubts(context.snapshot, owner.node_id, [self.shard_id])
         if not any(shard.owners for shard in edit.group.shards):
             edit.group.deleted_at = context.now
             notices.append(f"no shard of group {edit.group.id} has an owner any more: the group is marked as deleted")
@@ -654,10 +655,7 @@ def _fail_owner(
         _require_no_dependents(edit, owner.node_id)  # Nobody pulls from an owner that has failed without a mark.
     edit.delete_progress(owner)
     edit.set_status(owner, OwnerStatus.FAILED, reason)
-    snapshot = edit.context.snapshot
-    if owner.source in list_pulling(snapshot, snapshot.shard(edit.shard.id)):
-        edit.put_owner(owner.node_id, retries=0)  # As with a source that is down, the failures so far say nothing.
-    elif by_source and owner.source:
+    if by_source and owner.source:
         edit.put_owner(owner.node_id, faulty_source=owner.source)
     return edit.build(f"node {owner.node_id} failed at shard {edit.shard.id}: {reason}", owner)
 

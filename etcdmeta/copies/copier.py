@@ -34,6 +34,7 @@ from etcdmeta.copies.retries import Retries, Retry
 from etcdmeta.copies.transfer_calls import copy_shard
 from etcdmeta.errors import CopyCancelled, EtcdMetaError, StoreClosed, TooStale
 from etcdmeta.model.capabilities import Impairment
+from etcdmeta.model.doubted_shards import list_pulling
 from etcdmeta.model.doubts import find_reported_pulls
 from etcdmeta.model.entities import DiskUsage
 from etcdmeta.model.names import format_size
@@ -287,6 +288,8 @@ class Copier(NodeJob):
             log.info("%s", reporter.cancelled.message)
         elif claim.missing:
             await self._report_wait(copy, reporter, claim)
+        elif _is_source_in_doubt(context.store.latest(), copy):
+            log.info("copying shard %d waits until its source has pulled", shard_id)
         elif headway.has_advanced or headway.has_left_less_work:
             await self._continue_soon(copy, failure, headway)
         elif headway.has_lost_link and clock.monotonic() < headway.advanced_at + context.times.link_outage:
@@ -410,7 +413,14 @@ def _has_more_room(disk: DiskUsage | None, retry: Retry) -> bool:
     return disk is not None and isinstance(at_start, DiskUsage) and disk.free_bytes > at_start.free_bytes
 
 
+def _is_source_in_doubt(snapshot: Snapshot, copy: RequestedCopy) -> bool:
+    shard = snapshot.find_shard(copy.shard.id)
+    return shard is not None and copy.source in list_pulling(snapshot, shard)
+
+
 def _describe_unusable_source(snapshot: Snapshot, copy: RequestedCopy) -> str:
+    if _is_source_in_doubt(snapshot, copy):
+        return "is in doubt"
     source = copy.shard.owner(copy.source)
     if source is not None and source.damage:
         return "is damaged"

@@ -39,7 +39,6 @@ class Claim:
     - ``expected``: the bytes of the complete copy, None if unknown. ``done``: those that the node has.
     - ``is_new``: False if the node only fetches what it has missed or lost.
     - ``may_not_fit``: the remaining bytes have not fitted at the last look that knew them.
-    - ``may_be_empty``: it probably fetches nothing, and so needs no room until it does.
     - ``missing``: not 0 after the copy was stopped.
     """
 
@@ -48,7 +47,6 @@ class Claim:
     expected: int | None = None
     done: int | None = None
     may_not_fit: bool = False
-    may_be_empty: bool = False
     missing: int = 0
 
     @classmethod
@@ -162,8 +160,6 @@ class CopyRoom:
         _require_room(claim)
 
     def _count_missing(self, claim: Claim, disk: DiskUsage) -> int:
-        if claim.may_be_empty and not claim.done:
-            return 0
         if not claim.is_new:
             return -room_for_missed_writes(disk)
         step = min(_MAX_STEP_BYTES, int((1 - COPY_LIMIT) * disk.total_bytes))

@@ -14,8 +14,7 @@ from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.model.doubts import find_report, list_partners, list_reports
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.starts_record import MAX_DOUBT_IDS, MAX_WRITTEN_SHARDS, DoubtReport
-from etcdmeta.model.times import MAX_TIME
+from etcdmeta.model.starts_record import MAX_DOUBT_IDS, MAX_WRITTEN_SHARDS, NO_LIST, DoubtReport
 from etcdmeta.replication.gate_start import read_current
 from etcdmeta.store.listeners import Publication
 
@@ -42,6 +41,7 @@ class DoubtReporting(NodeJob):
         self._keeper = keeper
         self._turn = asyncio.Lock()
         """Otherwise an older report could replace a newer one."""
+        self._has_absent_askers = False
         self._seen: tuple[object, object] = (None, None)
 
     def notice(self, publication: Publication) -> Urgency:
@@ -49,14 +49,14 @@ class DoubtReporting(NodeJob):
         self._seen = (tables.starts, tables.cluster)
         if tables.starts is not starts or tables.cluster is not cluster:
             return Urgency.SOON
-        return Urgency.USUAL if self.doubts else Urgency.NONE
+        return Urgency.USUAL if self.doubts or self._has_absent_askers else Urgency.NONE
 
     async def step(self) -> Sleep:
         context = self._context
         if not await self.report():
             return Sleep(context.times.check)
         size = len(context.store.latest().tables.nodes) // _NODES_PER_REST
-        size += len(self.doubts.list_copies()) // _SHARDS_PER_REST
+        size += self.doubts.count_listed() // _SHARDS_PER_REST
         return Sleep(rest=context.times.check * (1 + size))
 
     async def report(self) -> bool:
@@ -85,8 +85,7 @@ class DoubtReporting(NodeJob):
 
     def _ask(self, current: Snapshot) -> None:
         if self.doubts.has_all_shards:
-            owned = current.shards_of(self._context.node_id)
-            self.doubts.list_shards({shard.id: group.mod_revision for group, shard, _ in owned})
+            self.doubts.list_shards(current)
         since = self.doubts.since - self._context.times.clock_margin_ns
         self.question = DoubtReport(epoch=current.position.epoch, asked_revision=current.revision, asked_since=since)
 
@@ -95,21 +94,26 @@ class DoubtReporting(NodeJob):
         node_id, epoch = self._context.node_id, snapshot.position.epoch
         command = ReportDoubts(node_id=node_id, epoch=epoch, **self._describe_doubts(snapshot))
         report, stored = command.make_report(), find_report(snapshot, node_id)
-        asking = (each for _, each in list_reports(snapshot) if node_id in each.asked_node_ids and each.epoch == epoch)
-        questions = list(asking)
-        if stored is not None and _shows_same(stored, report) and all(_has_replied(stored, q) for q in questions):
+        asked = {
+            i: each for i, each in list_reports(snapshot) if node_id in each.asked_node_ids and each.epoch == epoch
+        }
+        # The old question of a node that is down would make the list longer for all others.
+        questions = [question for i, question in asked.items() if snapshot.is_live(i) is not False]
+        self._has_absent_askers = len(questions) < len(asked)
+        if stored is not None and _shows_same(stored, report) and all(map(stored.replies_to, questions)):
             return None
         return command.model_copy(update=self._answer(snapshot, questions))
 
     def _describe_doubts(self, snapshot: Snapshot) -> dict[str, Any]:
-        copies, question = sorted(self.doubts.list_copies()), self.question
+        copies, question = sorted(self.doubts.list_copies(snapshot)), self.question
         assert question is not None
         pulls, partner_ids = defaultdict[int, list[int]](list), set[int]()
         for copy in copies:
             for node_id in copy.pulled:
                 pulls[node_id].append(copy.shard_id)
             if question.asked_revision and (found := find_live_shard(snapshot, copy.shard_id)):
-                partner_ids.update(owner.node_id for owner in list_partners(snapshot, found[1], self._context.node_id))
+                partners = list_partners(snapshot, found[1], self._context.node_id)
+                partner_ids |= {owner.node_id for owner in partners} - copy.pulled
         fields: dict[str, Any] = {"asked_node_ids": tuple(sorted(partner_ids))}
         if question.epoch == snapshot.position.epoch:
             fields |= {"asked_revision": question.asked_revision, "asked_since": question.asked_since}
@@ -130,7 +134,7 @@ class DoubtReporting(NodeJob):
             # The metadata may not show the damage yet, and only a real pull would meet it.
             written = written.union(self._context.count_writes(), self._context.damaged_shards())
         if written is None or len(written) > MAX_WRITTEN_SHARDS:
-            since, written = MAX_TIME, set()
+            since, written = NO_LIST, set()
         return {
             "answered_revision": snapshot.revision,
             "written_since": since,
@@ -139,9 +143,6 @@ class DoubtReporting(NodeJob):
 
 
 def _shows_same(stored: DoubtReport, report: DoubtReport) -> bool:
-    fields = (*_SHOWN_FIELDS, "epoch", "asked_revision") if report.has_doubts else _SHOWN_FIELDS
+    """Routers need the revision of a question even if its doubts are over."""
+    fields = (*_SHOWN_FIELDS, "epoch", "asked_revision") if report.asked_revision else _SHOWN_FIELDS
     return all(getattr(stored, name) == getattr(report, name) for name in fields)
-
-
-def _has_replied(stored: DoubtReport, question: DoubtReport) -> bool:
-    return stored.answers(question) or (stored.replies_to(question) and stored.written_since == MAX_TIME)

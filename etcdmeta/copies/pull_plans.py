@@ -43,8 +43,8 @@ class PullPlanner:
 
     def plan(self, question: DoubtReport | None) -> dict[int, Hashable]:
         """Ends the doubts that need no pull. Returns the shards to pull now, newest first, for `ShardTasks.want`."""
-        doubts, changes, copies = self._doubts, self._doubts.changes, self._doubts.list_copies()
-        snapshot = self._context.store.latest()  # after the copies, so that it has their shards
+        doubts, changes = self._doubts, self._doubts.changes
+        snapshot = self._context.store.latest()
         if snapshot.cluster is None or snapshot.has_unaccepted_restore:
             return {}
         if self._written is None:
@@ -55,10 +55,9 @@ class PullPlanner:
         basis = (tables.groups, tables.nodes, tables.starts, live, self._silent, damaged, question, changes)
         if basis == self._basis:
             return self._wanted
-        if doubts.has_all_shards:
-            owned = snapshot.shards_of(self._context.node_id)
-            copies = list(filter(None, (doubts.find(group, shard.id) for group, shard, _ in owned)))
-        revisions = {node_id: mod_revision for node_id, (_, mod_revision, _) in tables.starts.items()}
+        copies = doubts.list_copies(snapshot)
+        snapshot = self._context.store.latest()  # It must have the shard of a doubt that was just inherited.
+        revisions = {node_id: mod_revision for node_id, (_, mod_revision, _) in snapshot.tables.starts.items()}
         reporters = {node_id for node_id, _ in revisions.items() - self._report_revisions.items()}
         wanted: dict[int, Hashable] = {}
         for copy in sorted(copies, key=lambda copy: -copy.shard_id):
@@ -73,7 +72,7 @@ class PullPlanner:
         context = self._context
         snapshot = context.store.latest()
         found = find_live_shard(snapshot, shard_id)
-        if found is None or (copy := self._doubts.find(found[0], shard_id)) is None:
+        if found is None or (copy := self._doubts.find(snapshot, *found)) is None:
             return []
         _, shard = found
         owner, doubt = shard.owner(context.node_id), judge_doubt(snapshot, shard, context.node_id, copy.pulled)
@@ -88,12 +87,18 @@ class PullPlanner:
         silent = () if shard_id in (self._written or ()) else self._silent
         return [each for each in pulls if each.source not in silent and snapshot.is_live(each.source) is not False]
 
-    def note_success(self, pull: Pull) -> None:
-        copy = self._doubts.change_pulls(DoubtedCopy(pull.shard_id, pull.origin), added=[pull.source])
-        snapshot = self._context.store.latest()
-        shard = snapshot.find_shard(pull.shard_id)
-        if pull.ends_doubt or shard is None or not judge_doubt(snapshot, shard, self._context.node_id, copy.pulled):
+    def note_success(self, pull: Pull, before: Snapshot) -> None:
+        """``before``: from its start. A partner that is gone since may have given points only to the source."""
+        node_id, after = self._context.node_id, self._context.store.latest()
+        copy = self._doubts.change_pulls(DoubtedCopy(pull.shard_id, pull.origin))
+        shard = after.find_shard(pull.shard_id) or Shard(id=pull.shard_id)
+        pulled, source = copy.pulled | {pull.source}, shard.owner(pull.source)
+        views = ((before, before.shard(shard.id)), (after, shard))
+        has_reported = before.tables.starts.get(pull.source) != after.tables.starts.get(pull.source)
+        if pull.ends_doubt or not any(judge_doubt(*view, node_id, pulled) for view in views):
             self._doubts.end(copy)
+        elif not (has_reported and source is not None and is_beyond_doubt(after, shard, source)):
+            self._doubts.change_pulls(copy, added=[pull.source])
 
     # --- What needs no pull
 
@@ -124,7 +129,8 @@ class PullPlanner:
         return {node_id: record.instance if (record := snapshot.liveness(node_id)) else 0 for node_id in up}
 
     def _find_silent(self, snapshot: Snapshot, live: dict[int, int], question: DoubtReport | None) -> set[int]:
-        now, silent = self._context.monotonic(), set[int]()
+        """A node that is down counts, too, because it can return before the next `plan`."""
+        now, silent = self._context.monotonic(), set(snapshot.tables.nodes).difference(live)
         self._first_seen = {node_id: seen for node_id, seen in self._first_seen.items() if live.get(node_id) == seen[0]}
         is_asking = question is None or question.asked_revision > 0
         for node_id, instance in live.items():

@@ -50,12 +50,16 @@ class Pulling(NodeJob):
         )
         context.reservations.on_release(self.wake)  # A copy may have ended, or brought, a doubt.
         self._renew_at = -math.inf
+        self._seen_reports: object = None
         self._had_doubts = False
         self._reported_changes = 0
         self._failing: Pull | None = None
 
-    def notice(self, _publication: Publication) -> Urgency:
-        return Urgency.USUAL if self._doubts else Urgency.NONE
+    def notice(self, publication: Publication) -> Urgency:
+        reports, self._seen_reports = self._seen_reports, publication.snapshot.tables.starts
+        if not self._doubts:
+            return Urgency.NONE
+        return Urgency.USUAL if reports is self._seen_reports else Urgency.SOON  # Reads may wait for an answer.
 
     async def step(self) -> Sleep:
         context = self._context
@@ -102,34 +106,38 @@ class Pulling(NodeJob):
             tried: set[Pull] = set()
             while is_reserved and (left := [each for each in self._planner.list_pulls(shard_id) if each not in tried]):
                 tried.add(left[0])
-                if await self._try_pull(left[0]):
-                    self._planner.note_success(left[0])
+                await self._try_pull(left[0])
 
-    async def _try_pull(self, pull: Pull) -> bool:
+    async def _try_pull(self, pull: Pull) -> None:
         """Gives up if the pull is no longer needed, because a transfer may wait for ever for a node that is gone."""
         context, shard_id = self._context, pull.shard_id
-        pulling = pull_shard(context, shard_id, pull.source, ends_doubt=pull.ends_doubt)
+        before = context.store.latest()
+        pulling = pull_shard(context, before, shard_id, pull.source, ends_doubt=pull.ends_doubt)
         task = asyncio.ensure_future(fail_if_cancelled_within(pulling))
         try:
             while not task.done() and pull in self._planner.list_pulls(shard_id):
                 await asyncio.wait([task], timeout=context.times.check)
             if not task.done():
-                return False
+                return
             task.result()
         except StoreClosed:
             raise
         except Exception as error:  # noqa: BLE001 - the transfer may raise anything
             self._show_failure(pull, describe_source_failure(error))
-            return False
+            return
         finally:
             task.cancel()
             await asyncio.wait([task])
         log.info("node %d has pulled shard %d from node %d", context.node_id, shard_id, pull.source)
-        return True
+        self._doubts.unreached -= {pull.source}
+        self._planner.note_success(pull, before)
 
     def _show_failure(self, pull: Pull, reason: str) -> None:
         """Shows one failing pull at a time, so that many cause one report. A pull that ends a doubt has a fallback."""
-        if self._failing is None and not pull.ends_doubt:
+        if pull.ends_doubt:
+            return
+        self._doubts.unreached |= {pull.source}
+        if self._failing is None:
             self._failing = pull
             self._doubts.problem = shorten_reason(f"shard {pull.shard_id} from n{pull.source}: {reason}")
             log.warning("pulling will be tried again: %s", self._doubts.problem)

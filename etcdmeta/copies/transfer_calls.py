@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from etcdmeta.callbacks import await_callback
@@ -82,31 +83,36 @@ async def copy_shard(
 
 async def merge_shard(context: JobContext, step: MergeStep) -> None:
     """Adds the points of another node to a shard, without changing its owners. Raises whatever the transfer does."""
-    await _add_points(context, context.store.latest(), step.shard_id, step.source, MERGE_TOKEN, is_pull=False)
+    merge = partial(_add_points, context, context.store.latest(), step.shard_id, step.source, MERGE_TOKEN)
+    await CopyRoom(context).run(Claim(step.shard_id, is_new=False), merge, _no_report)
 
 
-async def pull_shard(context: JobContext, shard_id: int, source: int, *, ends_doubt: bool) -> None:
-    """Like `merge_shard`, for a copy in doubt. With ``ends_doubt``, it fails unless the source is beyond doubt."""
-    snapshot = context.store.latest()
+async def pull_shard(context: JobContext, snapshot: Snapshot, shard_id: int, source: int, *, ends_doubt: bool) -> None:
+    """Like `merge_shard`, for a copy in doubt. With ``ends_doubt``, it fails unless the source is beyond doubt.
+
+    It also runs on a nearly full disk. It mostly adds nothing, and reads and drains are waiting for it.
+    """
     token = PULL_TOKEN if ends_doubt else PULL_ANY_TOKEN
     if ends_doubt and find_report(snapshot, source) is None:
         # Its gate would wait for a pause in its writes. A plain export does not, unless it looks like a merge.
         token = max(snapshot.shard(shard_id).last_attempt, MERGE_TOKEN + snapshot.is_held)
-    await _add_points(context, snapshot, shard_id, source, token, is_pull=True)
+    await _add_points(context, snapshot, shard_id, source, token, _no_report, is_pull=True)
 
 
 async def _add_points(
-    context: JobContext, snapshot: Snapshot, shard_id: int, source_id: int, token: int, *, is_pull: bool
+    context: JobContext,
+    snapshot: Snapshot,
+    shard_id: int,
+    source_id: int,
+    token: int,
+    report: Report,
+    *,
+    is_pull: bool = False,
 ) -> None:
     group, shard = snapshot.group_of_shard(shard_id), snapshot.shard(shard_id)
-    source = _find_source(snapshot, source_id)
+    source, report = _find_source(snapshot, source_id), _extend_report(context, shard_id, report)
     ticket = _make_ticket(snapshot, group, shard, source_id)._replace(token=token)
-
-    async def add(report: Report) -> None:
-        report = _extend_report(context, shard.id, report)
-        await _call_transfer(context, CopyJob(shard, group, source, MERGE_ATTEMPT, report, ticket, _is_pull=is_pull))
-
-    await CopyRoom(context).run(Claim(shard.id, is_new=False, may_be_empty=is_pull), add, _no_report)
+    await _call_transfer(context, CopyJob(shard, group, source, MERGE_ATTEMPT, report, ticket, _is_pull=is_pull))
 
 
 async def _call_transfer(context: JobContext, job: CopyJob) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from etcdmeta.model.doubts import find_doubt, is_beyond_doubt, list_sources, must_pull_first
+from etcdmeta.model.doubts import find_doubt, is_beyond_doubt, list_reports, list_sources, must_pull_first
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.names import list_some, name_nodes
 from etcdmeta.model.snapshot import Snapshot
@@ -37,7 +37,7 @@ def list_dependents(snapshot: Snapshot, shard: Shard, node_id: int, *, even_if_a
 
 def warn_of_ended_doubts(snapshot: Snapshot, node_id: int, shard_ids: Iterable[int]) -> list[str]:
     """What the removal of this owner from these shards gives up. Empty if no copy in doubt depends on it."""
-    shards = map(snapshot.shard, shard_ids)
+    shards = filter(None, map(snapshot.find_shard, shard_ids)) if any(list_reports(snapshot)) else ()
     at_risk = sorted(shard.id for shard in shards if list_dependents(snapshot, shard, node_id, even_if_absent=True))
     if not at_risk:
         return []

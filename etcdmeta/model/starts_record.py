@@ -3,11 +3,14 @@
 from functools import cached_property
 
 from etcdmeta.model.entities import FrozenModel, Id, Record
+from etcdmeta.model.times import MAX_TIME
 
 # With these limits a record stays below 1 MiB.
 MAX_DOUBT_IDS = 100_000
 """In `DoubtReport.shards` and all its pulls together."""
 MAX_WRITTEN_SHARDS = 50_000
+NO_LIST = MAX_TIME
+"""The `DoubtReport.written_since` of a node that cannot say what it has written."""
 
 
 class Pulls(FrozenModel):
@@ -52,12 +55,15 @@ class DoubtReport(FrozenModel):
         return shard_id in self._written_ids
 
     def replies_to(self, question: "DoubtReport") -> bool:
-        """Whether this node has looked at its notes after the question in another node's report."""
-        return self.epoch == question.epoch and self.answered_revision > question.asked_revision > 0
+        """Whether it `answers` the question in another node's report, or has said after it that it has no list."""
+        return self.answers(question) or (self._is_after(question) and self.written_since == NO_LIST)
 
     def answers(self, question: "DoubtReport") -> bool:
-        """Whether it `replies_to` the question, with notes that reach back far enough."""
-        return self.replies_to(question) and self.written_since <= question.asked_since
+        """Whether this node has listed its writes after the question, and far enough back."""
+        return self._is_after(question) and self.written_since <= question.asked_since
+
+    def _is_after(self, question: "DoubtReport") -> bool:
+        return self.epoch == question.epoch and self.answered_revision > question.asked_revision > 0
 
     @cached_property
     def _shard_ids(self) -> frozenset[int]:

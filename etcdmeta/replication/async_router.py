@@ -47,7 +47,7 @@ class AsyncRouter(Generic[P]):
         check_positive("sends_per_node", sends_per_node)
         self._store = store
         self._send: Callable[[Destination, list[P]], Awaitable[object]] = send
-        self._shard_finder = ShardFinder(local_node)
+        self._shard_finder = ShardFinder(local_node, store.freshness)
         self._monitor = SendMonitor(send_timeout)
         self._slots: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(sends_per_node))
         self._threads = Threads("router", _MAX_WAITING_THREADS)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Hashable, Mapping
+from collections.abc import Collection, Hashable
 from typing import NamedTuple
 
-from etcdmeta.model.entities import ShardGroup
+from etcdmeta.model.entities import Shard, ShardGroup
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.start_counts import find_start_count
 
 
 class DoubtedCopy(NamedTuple):
@@ -20,20 +22,23 @@ class DoubtedCopy(NamedTuple):
 class Doubts:
     """Begins with all copies in doubt, or with none. Any thread may use it.
 
-    Until `list_shards`, the node may decide by an old cache, which lacks the marks of other owners. So what it learns
-    about a shard in that time holds only while the shard's group is unchanged.
+    Until `list_shards`, the node may decide by an old cache. That can lack a mark of another owner, or the count which
+    shows that owner's disk to be an image. So what the node learns in that time holds only while both are unchanged.
 
     - ``since``: the node's disk has all points that it had confirmed before this time.
     - ``reported_at``: the revision from which etcd shows the doubts of this start. None until it does.
     - ``problem``: why the last pull has failed.
+    - ``unreached``: the ids of the nodes from which the last pull has failed.
     - ``changes``: rises with each change of a copy.
     """
 
-    def __init__(self, since: int, *, has_all_shards: bool) -> None:
+    def __init__(self, node_id: int, since: int, *, has_all_shards: bool) -> None:
+        self._node_id = node_id
         self.since = since
         self.has_all_shards = has_all_shards
         self.reported_at = None if has_all_shards else 0
         self.problem = ""
+        self.unreached: frozenset[int] = frozenset()
         self.changes = 0
         self._copies: dict[int, DoubtedCopy] = {}
         self._ended_early: dict[int, Hashable] = {}
@@ -43,19 +48,28 @@ class Doubts:
     def __bool__(self) -> bool:
         return self.has_all_shards or bool(self._copies)
 
-    def find(self, group: ShardGroup, shard_id: int) -> DoubtedCopy | None:
-        with self._changed:
-            return self._find(shard_id, group.mod_revision)
+    def count_listed(self) -> int:
+        return len(self._copies)
 
-    def list_copies(self) -> list[DoubtedCopy]:
-        """While ``has_all_shards``, that leaves out those which have pulled from nobody."""
+    def find(self, snapshot: Snapshot, group: ShardGroup, shard: Shard) -> DoubtedCopy | None:
+        origin = self._find_origin(snapshot, group, shard) if self.has_all_shards else None
+        with self._changed:
+            return self._find(shard.id, origin)
+
+    def list_copies(self, snapshot: Snapshot) -> list[DoubtedCopy]:
+        """Can look at all shards of the node, so call it in a thread."""
+        if self.has_all_shards:
+            owned = snapshot.shards_of(self._node_id)
+            return list(filter(None, (self.find(snapshot, group, shard) for group, shard, _ in owned)))
         with self._changed:
             return list(self._copies.values())
 
-    def list_shards(self, group_revisions: Mapping[int, int]) -> None:
-        """Limits the doubt to the node's shards in a current snapshot. The values are their groups' mod revisions."""
+    def list_shards(self, current: Snapshot) -> None:
+        """Limits the doubt to the node's shards in a snapshot from after its start."""
+        owned = current.shards_of(self._node_id)
+        origins = {shard.id: self._find_origin(current, group, shard) for group, shard, _ in owned}
         with self._changed:
-            found = filter(None, (self._find(*item) for item in group_revisions.items()))
+            found = filter(None, (self._find(*item) for item in origins.items()))
             self._copies = {copy.shard_id: copy for copy in found}
             self.has_all_shards = False
             self._ended_early.clear()
@@ -93,6 +107,10 @@ class Doubts:
         """Blocks while ``self.changes`` has this value."""
         with self._changed:
             self._changed.wait_for(lambda: self.changes != changes, timeout)
+
+    def _find_origin(self, snapshot: Snapshot, group: ShardGroup, shard: Shard) -> Hashable:
+        others = (owner.node_id for owner in shard.owners if owner.node_id != self._node_id)
+        return group.mod_revision, *(find_start_count(snapshot, node_id) for node_id in others)
 
     def _find(self, shard_id: int, origin: Hashable) -> DoubtedCopy | None:
         copy = self._copies.get(shard_id)

@@ -132,6 +132,7 @@ class Gate:
     def close(self) -> None:
         """Refuse all further requests. The file is released when the running ones have ended."""
         self._drops.close()
+        self._doubts.close()
         with self._floor_lock:
             self._is_closed = True
         with self._left:
@@ -349,12 +350,9 @@ class Gate:
         refusal = doubts.find_refusal(snapshot, ticket, is_export=use is _Use.EXPORT)
         if refusal is None:
             return None
-        if doubts.is_unattended():
-            return doubts.waive
-        seconds = min(_DOUBT_WAIT_SECONDS, self._store.internal.choose_timeout(self._timeout) / 2)
-        seconds -= clock.monotonic() - arrived_at
-        if use is _Use.READ and seconds > 0 and doubts.is_worth_waiting(snapshot, shard_id):
-            return lambda _timeout: doubts.doubts.wait_for_change(changes, seconds)
+        until = arrived_at + min(_DOUBT_WAIT_SECONDS, self._store.internal.choose_timeout(self._timeout) / 2)
+        if use is _Use.READ and clock.monotonic() < until and doubts.may_wait(snapshot, shard_id):
+            return partial(doubts.wait, changes, until, refusal)
         raise refusal
 
     def _leave(self, use: _Use, ticket: Ticket, has_succeeded: bool) -> None:

@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 
 from etcdmeta import clock
+from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.doubts import ReportDoubts
-from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, ShardUnavailable
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, ShardUnavailable, StoreClosed
 from etcdmeta.model.doubts import judge_doubt, list_sources
 from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.doubts import Doubts
 from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.missing_disk import MissingDiskCheck
-from etcdmeta.replication.tickets import PULL_ANY_TOKEN, PULL_TOKEN, Ticket
+from etcdmeta.replication.tickets import NO_REVISION, PULL_ANY_TOKEN, PULL_TOKEN, Ticket
 from etcdmeta.replication.write_notes import NOTE_SPAN, WriteNotes
 from etcdmeta.store import MetaStore
+from etcdmeta.threads import Threads
 
 log = logging.getLogger("etcdmeta.replication")
 
 UNATTENDED_SECONDS = 30.0
 """How long a gate stays in doubt without `Copying`, which alone can pull."""
+_MAX_WAITING_READS = 16
 
 
 class GateDoubts:
@@ -44,9 +48,14 @@ class GateDoubts:
         doubt_from, noted_from = file.times
         if noted_from is None:  # 0.7.0 has written the file, and keeps no notes.
             file.times = file.times._replace(noted_from=self._now())
-        self.doubts = Doubts(self._now() if doubt_from is None else doubt_from, has_all_shards=doubt_from is not None)
-        self._unattended_since: float | None = clock.monotonic()
-        self._is_waived = False
+        since = self._now() if doubt_from is None else doubt_from
+        self.doubts = Doubts(node_id, since, has_all_shards=doubt_from is not None)
+        self._waiting_reads = threading.Semaphore(_MAX_WAITING_READS)
+        self._threads = Threads("doubts", 1)
+        self._attended = threading.Event()
+        """Is set when the present time without `Copying` ends."""
+        self._waived_until: threading.Event | None = None
+        self.attend(is_attended=False)
 
     # --- For the gate's requests
 
@@ -56,44 +65,67 @@ class GateDoubts:
 
     def find_refusal(self, snapshot: Snapshot, ticket: Ticket, *, is_export: bool) -> ShardUnavailable | None:
         """Why the node must not answer a read or an export of a shard that it owns. Does not block."""
-        if not self.doubts or self._is_waived or ticket.token == PULL_ANY_TOKEN:
+        is_waived = self._waived_until is not None and not self._waived_until.is_set()
+        if not self.doubts or is_waived or ticket.token == PULL_ANY_TOKEN:
             return None
         shard_id = ticket.shard_id
-        copy = self.doubts.find(snapshot.group_of_shard(shard_id), shard_id)
-        if copy is None:
+        shard = snapshot.shard(shard_id)
+        if (copy := self.doubts.find(snapshot, snapshot.group_of_shard(shard_id), shard)) is None:
             return None
         if ticket.token == PULL_TOKEN:
             return self._refuse(shard_id, "so it ends the doubt of no other")
-        doubt = judge_doubt(snapshot, snapshot.shard(shard_id), self._node_id, copy.pulled)
-        if doubt is not None and doubt.sources:
+        doubt = judge_doubt(snapshot, shard, self._node_id, copy.pulled)
+        if doubt is not None and doubt.sources and (is_export or not self._is_cut_off(ticket, doubt.sources)):
             return self._refuse(shard_id, f"until it has pulled from {name_nodes(doubt.sources)}")
         reported_at = self.doubts.reported_at
         if doubt is not None and is_export and (reported_at is None or ticket.revision < reported_at):
             return self._refuse(shard_id, "and the new copy does not know that yet")
         return None
 
-    def is_worth_waiting(self, snapshot: Snapshot, shard_id: int) -> bool:
+    def may_wait(self, snapshot: Snapshot, shard_id: int) -> bool:
         """Whether a refused read would find no other owner. Most doubts end within a moment."""
-        return all(owner.node_id == self._node_id for owner in list_sources(snapshot, snapshot.shard(shard_id)))
+        sources = list_sources(snapshot, snapshot.shard(shard_id))
+        return all(owner.node_id == self._node_id for owner in sources)
 
-    def is_unattended(self) -> bool:
-        since = self._unattended_since
-        return since is not None and clock.monotonic() - since >= UNATTENDED_SECONDS
+    def wait(self, changes: int, until: float, refusal: ShardUnavailable, _timeout: float) -> None:
+        """A step of such a read. Only few wait at a time, because pulls and writes need the gate's threads, too."""
+        if not self._waiting_reads.acquire(blocking=False):
+            raise refusal
+        try:
+            self.doubts.wait_for_change(changes, until - clock.monotonic())
+        finally:
+            self._waiting_reads.release()
 
-    def waive(self, timeout: float) -> None:
-        """Serves all copies until `attend`, because nothing would ever end their doubt."""
-        if self._is_waived:
-            return
-        self._is_waived = True
-        log.warning("node %d serves its copies, although they are in doubt: it has no Copying to pull", self._node_id)
-        with suppress(EtcdMetaError):  # The next start tries again.
-            self._store.execute(ReportDoubts(node_id=self._node_id), timeout=timeout / 2)
-            self._save(doubt_from=None)
+    def _is_cut_off(self, ticket: Ticket, sources: Collection[int]) -> bool:
+        """Whether a read from the cache must take partners that give nothing for down, because only etcd could say."""
+        is_following = self._store.freshness().state is FollowerState.LIVE
+        return ticket.revision == NO_REVISION and not is_following and self.doubts.unreached.issuperset(sources)
 
     def withdraw_proof(self) -> None:
         """Before a count is raised. An image with the new count and the proof of the last stop would pass for good."""
         if self._file.times.doubt_from is None:
             self._save(doubt_from=self.doubts.since)
+
+    def close(self) -> None:
+        self._attended.set()
+        self._threads.close()
+
+    def _waive_unless(self, attended: threading.Event) -> None:
+        """Serves all copies until `attend`, because nothing would ever end their doubt."""
+        if attended.wait(UNATTENDED_SECONDS):
+            return
+        self._waived_until = attended
+        log.warning("node %d serves its copies, although they are in doubt: it has no Copying to pull", self._node_id)
+        while not attended.is_set():
+            try:
+                self._store.execute(ReportDoubts(node_id=self._node_id))
+                self._save(doubt_from=None)
+                return
+            except StoreClosed:
+                return
+            except EtcdMetaError as error:
+                log.debug("the end of the doubts is not recorded yet: %s", error.message)
+                attended.wait(UNATTENDED_SECONDS)
 
     def forget(self, shard_id: int) -> None:
         """The shard's files were deleted. A note that stays does no harm."""
@@ -111,8 +143,11 @@ class GateDoubts:
     # --- For the node's jobs. `DoubtKeeper` describes the methods.
 
     def attend(self, is_attended: bool) -> None:
-        self._unattended_since = None if is_attended else clock.monotonic()
-        self._is_waived = False
+        self._attended.set()
+        if self.doubts and not is_attended:
+            self._attended = threading.Event()
+            with suppress(RuntimeError):  # The gate is closed.
+                self._threads.submit(self._waive_unless, self._attended)
 
     def note_write(self, shard_id: int) -> None:
         now = self._now()

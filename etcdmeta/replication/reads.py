@@ -10,10 +10,11 @@ from functools import cache, partial
 from itertools import permutations
 from typing import Final, NamedTuple
 
+from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.base import require_readable_range
 from etcdmeta.errors import InvalidTime, ShardUnavailable, Unavailable, WaitTimedOut
 from etcdmeta.model.capabilities import ReadOrder
-from etcdmeta.model.doubts import find_report, must_pull_first
+from etcdmeta.model.doubts import find_report, list_sources, must_pull_first
 from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.routing import AnySeries, to_series_hashes
 from etcdmeta.model.snapshot import PolicyView, Snapshot
@@ -21,12 +22,14 @@ from etcdmeta.model.starts_record import DoubtReport
 from etcdmeta.model.times import MIN_TIME, YEAR_1971, AnyTime, format_time, guess_other_unit, to_time
 from etcdmeta.records import keys
 from etcdmeta.replication.tickets import (
+    NO_REVISION,
     Destination,
     find_count_revision,
     find_return_revision,
     make_destination,
     require_trusted,
 )
+from etcdmeta.store.local_cache import Freshness
 
 MAX_REMEMBERED_SHARDS: Final = 10_000
 """For each router. With three owners each, they and their decoded groups need about 55 MB."""
@@ -86,7 +89,9 @@ class ShardFinder:
     It remembers the answers for each group until the group or its `_Basis` changes, and draws one for each shard.
     """
 
-    def __init__(self, local_node: int | None) -> None:
+    def __init__(self, local_node: int | None, freshness: Callable[[], Freshness] | None = None) -> None:
+        """``freshness``: that of the store. It says whether a read that is not consistent is one without etcd."""
+        self._freshness = freshness
         self._local_node = local_node
         self._lock = threading.Lock()
         self._groups: dict[tuple[int, bool], _KnownGroup] = {}
@@ -110,6 +115,14 @@ class ShardFinder:
         self, snapshot: Snapshot, groups: Iterable[ShardGroup], series: Iterable[AnySeries] | None, consistent: bool
     ) -> list[ShardRead]:
         """Like `find`, for some of the groups of `find_groups`."""
+        reads = self._find_reads(snapshot, groups, series, consistent)
+        if consistent or self._freshness is None or self._freshness().state is FollowerState.LIVE:
+            return reads
+        return [read._replace(owners=tuple(map(_without_revision, read.owners))) for read in reads]
+
+    def _find_reads(
+        self, snapshot: Snapshot, groups: Iterable[ShardGroup], series: Iterable[AnySeries] | None, consistent: bool
+    ) -> list[ShardRead]:
         cluster = require_trusted(snapshot)
         facts_of = cache(partial(_describe_node, snapshot, self._local_node, consistent))
         if series is not None:
@@ -140,6 +153,10 @@ class ShardFinder:
                     self._groups, self._shard_count = {}, 0
                 self._shard_count += len(known.choices)
             self._groups[key] = known
+
+
+def _without_revision(owner: Destination) -> Destination:
+    return owner._replace(ticket=owner.ticket._replace(revision=NO_REVISION))
 
 
 def find_groups(snapshot: Snapshot, database: str, policy: str, start: AnyTime, end: AnyTime) -> list[ShardGroup]:
@@ -195,6 +212,9 @@ def _describe_node(snapshot: Snapshot, local_node: int | None, consistent: bool,
     return_revision = find_return_revision(snapshot, node_id) if consistent else 0
     report = find_report(snapshot, node_id)
     doubts = report if report is not None and report.has_doubts else None
+    if consistent and doubts is not None:  # A partner whose database has recovered keeps its liveness record.
+        changes = (mod_revision for _, mod_revision, _ in snapshot.tables.liveness.values())
+        demanded_revision = max(demanded_revision, *changes, 0)
     host = "" if node is None else node.host
     return _NodeFacts(host, capabilities.is_up, rank, demanded_revision, return_revision, doubts)
 
@@ -202,8 +222,8 @@ def _describe_node(snapshot: Snapshot, local_node: int | None, consistent: bool,
 def _find_choices(
     snapshot: Snapshot, group: ShardGroup, shard: Shard, facts_of: Callable[[int], _NodeFacts]
 ) -> tuple[ShardRead, ...]:
-    # The gate of a damaged owner refuses reads while an intact one is live.
-    owners = shard.intact_owners() if shard.intact_owners(snapshot) else shard.serving_owners()
+    # The gate of a damaged owner refuses reads while an intact one can answer.
+    owners = shard.intact_owners() if list_sources(snapshot, shard) else shard.serving_owners()
     if not owners:
         raise ShardUnavailable(
             f"no node serves shard {shard.id}",

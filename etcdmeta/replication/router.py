@@ -56,7 +56,7 @@ class Router(Generic[P]):
         check_positive("sends_per_node", sends_per_node)
         self._store = store
         self._send: Callable[[Destination, list[P]], object] = send
-        self._shard_finder = ShardFinder(local_node)
+        self._shard_finder = ShardFinder(local_node, store.freshness)
         self._monitor = SendMonitor(send_timeout)
         self._sends_per_node = sends_per_node
         self._lock = threading.Lock()

@@ -26,6 +26,8 @@ PULL_TOKEN = 2**63 - 1
 """In the ticket of an export for a copy in doubt. The gate refuses it unless its own copy is beyond doubt."""
 PULL_ANY_TOKEN = 2**63 - 2
 """The same for any undamaged copy that has served. Both tokens are above those of all writes."""
+NO_REVISION = 0
+"""In the ticket of a read from a cache that has lost etcd. Such a read may be incomplete, and waits for no metadata."""
 
 _TICKET = re.compile(r"[0-9]{1,20}(?:\.[0-9]{1,20}){5}")
 _REFUSALS = {kind.reason: kind for kind in (StaleRoute, PointsRefused, ClusterRestored, NodeBusy)}
@@ -97,12 +99,12 @@ def find_count_revision(snapshot: Snapshot, node_id: int) -> int:
 
 
 def find_return_revision(snapshot: Snapshot, node_id: int) -> int:
-    """The revision at which the node has become live. A consistent read demands it of the other owners' gates.
+    """The revision of the node's latest return or count. A consistent read demands it of the other owners' gates.
 
-    One of them may be in doubt, and serve only because its cache shows this node as down.
+    One of them may be in doubt, and serve only because its cache shows this node as down, or its image as current.
     """
     _value, _mod_revision, create_revision = snapshot.tables.liveness.get(node_id, (b"", 0, 0))
-    return create_revision
+    return max(create_revision, find_count_revision(snapshot, node_id))
 
 
 def require_trusted(snapshot: Snapshot) -> ClusterRecord:

@@ -19,8 +19,8 @@ def explain_doubt(owner: OwnerDetails) -> Iterator[str]:
         )
     elif owner.awaits:
         yield (
-            f"It serves, but may lack points after a crash until it has pulled from {name_nodes(owner.awaits)}. "
-            "Removing that owner ends the doubt, and gives up what only it has."
+            f"It serves, but is in doubt after a crash. If its disk is an older image, it lacks points or has deleted "
+            f"ones, until it has pulled from {name_nodes(owner.awaits)}. Removing an absent owner gives up that pull."
         )
     if owner.pull_problem:
         yield f"A pull of its node has failed: {quote_text(owner.pull_problem)}."
@@ -45,7 +45,8 @@ def _advise_on_failing_pull(shard_id: int, owner: OwnerDetails) -> list[Advice]:
     source = owner.pulls_from[0]
     text = (
         f"n{owner.node_id} is in doubt, and a pull has failed: {quote_text(owner.pull_problem)}. It tries again by "
-        f"itself. If it cannot pull from {name_nodes(owner.pulls_from)}, mend or stop that node."
+        f"itself. If it cannot pull from {name_nodes(owner.pulls_from)}, mend that node. If you stop it, "
+        f"n{owner.node_id} serves what it has."
     )
     removal = f"etcdmeta shard remove-owner {shard_id} {source} --force --reason 'cannot be pulled from'"
     return [Advice(remark=text), Advice(removal, f"only if neither helps; gives up what only n{source} has")]

@@ -11,6 +11,7 @@ from etcdmeta.commands.tiering_notices import describe_undo_of_tiering
 from etcdmeta.model.auto_replicas import warn_of_fewer_replicas
 from etcdmeta.model.copy_space import bytes_missing
 from etcdmeta.model.disks import DiskLevel
+from etcdmeta.model.doubted_shards import warn_of_ended_doubts
 from etcdmeta.model.durations import HOUR, SECOND
 from etcdmeta.model.health import COPY_STALL_TIMEOUT, format_seconds
 from etcdmeta.model.moves import MoveState, available_sources, find_silent_targets, may_copy, move_state
@@ -41,6 +42,7 @@ def review_plan(snapshot: Snapshot, plan: PlanDraft | MovePlan, question: str = 
     warnings = describe_short_downtimes(snapshot, {move.from_node for move in moves}, now)
     warnings += [text for text in warn_of_fewer_replicas(snapshot, plan.subjects) if text != question]
     warnings += _describe_impaired_sources(snapshot, moves)
+    warnings += _describe_ended_doubts(snapshot, moves)
     warnings += find_ungated_copies(snapshot, moves, now).warnings
     warnings += find_space_warnings(snapshot, moves, plan)
     warnings += describe_plan_selectors(snapshot, moves, plan.subjects, now)
@@ -52,6 +54,13 @@ def review_plan(snapshot: Snapshot, plan: PlanDraft | MovePlan, question: str = 
         sentences.append(f"the plan {describe_extent(moves)}; cause: {describe_cause(snapshot, plan, moves)}")
         sentences += describe_missing_agents(snapshot, {move.to_node for move in moves})
     return "; ".join(filter(None, sentences)), warnings
+
+
+def _describe_ended_doubts(snapshot: Snapshot, moves: Sequence[Move]) -> list[str]:
+    """The plan waits for the pulls from a live owner, but not for those from one that is down."""
+    down_ids = sorted(i for i in {move.from_node for move in moves} if i and snapshot.is_live(i) is False)
+    shard_ids = ([move.shard_id for move in moves if move.from_node == node_id] for node_id in down_ids)
+    return [text for item in zip(down_ids, shard_ids, strict=True) for text in warn_of_ended_doubts(snapshot, *item)]
 
 
 def removal_question(snapshot: Snapshot, plan: PlanDraft | MovePlan) -> str:

@@ -83,14 +83,8 @@ def test_the_answer_to_a_file_check_comes_after_the_report_of_the_doubts(site, m
     assert was_sent_early == [False]
 
 
-def test_a_source_that_must_pull_is_refused_and_costs_a_running_copy_no_retries(site):
+def test_a_source_that_must_pull_is_refused(site):
     target = site.add_node().id
-    for _ in range(2):
-        site.store.begin_copy(1, 1, target)
-        site.store.fail_owner(1, target, "refused")
-    site.store.begin_copy(1, 1, target)
     report_doubts(site, 1, 1)
-    site.store.fail_owner(1, target, "in doubt")
-    assert site.store.read_consistent().shard(1).owner(target).failed_copies == 1
     with pytest.raises(NodeUnavailable, match="in doubt on n1"):
         prepare_copy(site.store, 1, 1, target)

@@ -3,16 +3,23 @@
 import asyncio
 import json
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
+from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.damage import ReportDamage
+from etcdmeta.commands.doubts import ReportDoubts
 from etcdmeta.commands.replication import MarkMissedWrites
-from etcdmeta.errors import ShardDamaged, ShardUnavailable, StaleRoute
+from etcdmeta.copies.copy_room import CopyRoom
+from etcdmeta.errors import ShardDamaged, ShardUnavailable, StaleRoute, Unavailable
 from etcdmeta.model.doubts import Doubt, find_report
+from etcdmeta.model.entities import DiskUsage
+from etcdmeta.model.starts_record import NO_LIST, DoubtReport
 from etcdmeta.replication import Router, gate_doubts
+from etcdmeta.replication.gate import find_gate_doubts
 from etcdmeta.replication.markers import MarkerFolder
 from etcdmeta.replication.sealed_files import seal
 from etcdmeta.replication.tickets import PULL_ANY_TOKEN, PULL_TOKEN
@@ -32,6 +39,16 @@ def make(etcd_cluster, etcd_prefix, tmp_path):
 def mark(cluster, node_id, stored_on):
     attempt = cluster.store.read_consistent().shard(cluster.shard).owner(node_id).attempt
     cluster.store.execute(MarkMissedWrites(node_id=node_id, marks=((cluster.shard, attempt, stored_on),), reason="x"))
+
+
+@contextmanager
+def without_etcd(cluster, snapshot):
+    """All nodes have this cache, which does not follow etcd."""
+    store, outage = cluster.store, Mock(side_effect=Unavailable("no etcd"))
+    freshness = Mock(return_value=replace(store.freshness(), state=FollowerState.STALE))
+    cached = Mock(return_value=snapshot)
+    with patch.multiple(store, latest=cached, snapshot=cached, read_consistent=outage, freshness=freshness):
+        yield
 
 
 def rewrite_as_last_release(node):
@@ -147,6 +164,21 @@ def test_a_new_copy_inherits_the_doubt(make, ending):
         cluster.store.remove_owner(cluster.shard, 2, force=True, reason="gone")
     cluster.wait_until_sure(1, 3)
     assert cluster.read(3) == (BOTH if ending == "return" else {"first"})
+
+
+def test_a_running_copy_waits_for_a_source_that_begins_to_pull(make, caplog):
+    caplog.set_level("INFO", "etcdmeta.copies.copier")
+    cluster = make(2)
+    cluster.add_node().stop()
+    attempt = cluster.store.begin_copy(cluster.shard, 1, 3).last_attempt
+    cluster.kill(1, 2)
+    cluster.set_live(2)
+    cluster.store.execute(ReportDoubts(node_id=2, has_all_shards=True))
+    cluster.start_node(1)
+    cluster.nodes[3].start()
+    wait_until(lambda: "waits until its source has pulled" in caplog.text, lambda: "it does not wait")
+    cluster.set_down(2)
+    assert cluster.wait_status(3, "active", cluster.shard).attempt == attempt
 
 
 def test_a_copy_that_began_before_the_doubt_was_reported_is_refused(make):
@@ -273,16 +305,117 @@ def test_a_gate_without_copying_does_not_stay_in_doubt(make, monkeypatch, caplog
     cluster.lose(1, "late")
     cluster.nodes[2].hangs = True
     cluster.start_node(1)
-    monkeypatch.setattr(gate_doubts, "UNATTENDED_SECONDS", 0)
+    monkeypatch.setattr(gate_doubts, "UNATTENDED_SECONDS", 0.01)
     assert cluster.read(1) is None
     cluster.nodes[1].stop()
+    cluster.wait_for_doubt(1, None)
     assert cluster.read(1) == {"first"}
     assert "it has no Copying" in caplog.text
-    assert cluster.doubt(1) is None
     cluster.nodes[2].hangs = False
     cluster.nodes[1].start()
     cluster.wait_until_sure(1)
     assert cluster.read(1) == BOTH
+
+
+def test_a_pull_from_an_image_by_an_old_cache_does_not_outlast_that_cache(make):
+    cluster = make(3)
+    other = next(owner.node_id for owner in cluster.store.latest().shard(cluster.shard).owners if owner.node_id != 1)
+    cluster.nodes[other].stop()
+    cluster.nodes[other].gate.close()
+    images, old = [cluster.take_image(node_id) for node_id in (1, other)], cluster.store.read_consistent()
+    cluster.start_node(other)
+    cluster.write("late")
+    cluster.kill(1, other)
+    for put_back in images:
+        put_back()
+    cluster.set_live(1, other)
+    with without_etcd(cluster, old):
+        cluster.nodes[other].error = None
+        for node_id in (1, other):
+            cluster.nodes[node_id].open_gate()
+        cluster.nodes[1].start()
+        doubts = find_gate_doubts(cluster.nodes[1].gate).doubts
+        wait_until(lambda: not doubts.list_copies(old), lambda: "it does not pull")
+    assert cluster.first_answer(1) == BOTH
+
+
+def test_without_etcd_only_a_read_from_the_cache_passes_a_partner_that_gives_nothing(make):
+    cluster = make(2)
+    cluster.kill(1, 2)
+    cluster.set_live(1, 2)
+    node, consistent = cluster.nodes[1], cluster.ticket(1)
+    with without_etcd(cluster, cluster.store.read_consistent()), Router(cluster.store, print) as router:
+        group = cluster.store.latest().group_of_shard(cluster.shard)
+        (found,) = router.shards_between("d", "", group.start, group.end, consistent=False)
+        (cached,) = (owner.ticket for owner in found.owners if owner.node_id == 1)
+        node.open_gate()
+        with pytest.raises(ShardUnavailable, match="in doubt"), node.gate.read(cached):
+            pass
+        node.start()
+        wait_until(lambda: find_gate_doubts(node.gate).doubts.problem, lambda: "no pull fails")
+        with node.gate.read(cached), pytest.raises(ShardUnavailable, match="in doubt"), node.gate.read(consistent):
+            pass
+
+
+def test_a_long_pull_from_a_copy_in_doubt_ends_none_when_the_complete_one_is_gone_meanwhile(make):
+    cluster = make(3)
+    images = [cluster.take_image(node_id) for node_id in (1, 2)]
+    cluster.write("late")
+    cluster.kill(1, 2, 3)
+    for put_back in images:
+        put_back()
+    cluster.start_node(2)
+    copy, has_exported, may_end = cluster.nodes[1].copy, threading.Event(), threading.Event()
+
+    async def copy_slowly(job):
+        await copy(job)
+        has_exported.set()
+        await asyncio.to_thread(may_end.wait, TIMEOUT)
+
+    cluster.nodes[1].copy = copy_slowly
+    cluster.start_node(1)
+    assert has_exported.wait(TIMEOUT)
+    cluster.start_node(3)
+    cluster.wait_until_sure(2, 3)
+    cluster.kill(3)
+    cluster.store.remove_owner(cluster.shard, 3, force=True, reason="gone")
+    planner = cluster.nodes[1]._copying._jobs._jobs[0]._planner
+    wait_until(lambda: planner._basis[0] is cluster.store.latest().tables.groups, lambda: "it plans nothing")
+    may_end.set()
+    assert cluster.first_answer(1) == BOTH
+
+
+def test_a_nearly_full_disk_does_not_keep_a_copy_in_doubt(make):
+    cluster = make(2)
+    cluster.lose(1, "late")
+    with patch.object(CopyRoom, "_look", AsyncMock(return_value=DiskUsage(used_bytes=10**11, free_bytes=1))):
+        cluster.start_node(1)
+        assert cluster.first_answer(1) == BOTH
+
+
+def test_waiting_reads_leave_the_gate_threads_for_pulls(make, monkeypatch):
+    cluster = make(2)
+    cluster.kill(1, 2)
+    cluster.set_live(2)
+    cluster.store.execute(ReportDoubts(node_id=2, has_all_shards=True))
+    cluster.start_node(1)
+    monkeypatch.setattr("etcdmeta.replication.gate._DOUBT_WAIT_SECONDS", TIMEOUT)
+    gate, ticket = cluster.nodes[1].gate, cluster.ticket(1)
+
+    async def read():
+        async with gate.read(ticket):
+            pass
+
+    async def pull_beside_reads():
+        reads = [asyncio.ensure_future(read()) for _ in range(100)]
+        await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
+        async with gate.export(ticket._replace(token=PULL_ANY_TOKEN)):
+            waiting = [each for each in reads if not each.done()]
+        cluster.store.remove_owner(cluster.shard, 2, force=True, reason="gone")
+        await asyncio.gather(*reads, return_exceptions=True)
+        return [each for each in waiting if each.exception() is None]
+
+    assert asyncio.run(pull_beside_reads())
 
 
 def test_a_file_of_the_last_release_counts_as_an_orderly_stop(make):
@@ -372,3 +505,10 @@ def test_the_time_of_a_disk_stands_still_while_it_is_in_doubt(make):
     cluster.kill(2)
     cluster.store.remove_owner(cluster.shard, 2, force=True, reason="gone")
     wait_until(lambda: read_time(1) > before, lambda: "the time is not renewed")
+
+
+def test_a_partner_that_has_answered_a_later_time_is_awaited_and_asked_again():
+    question = DoubtReport(epoch=1, asked_revision=5, asked_since=100)
+    replies = {since: DoubtReport(epoch=1, answered_revision=6, written_since=since) for since in (100, 101, NO_LIST)}
+    found = {since: (reply.replies_to(question), reply.answers(question)) for since, reply in replies.items()}
+    assert found == {100: (True, True), 101: (False, False), NO_LIST: (True, False)}

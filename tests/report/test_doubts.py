@@ -12,9 +12,11 @@ from etcdmeta.model.damage import may_salvage, must_step_back
 from etcdmeta.model.doubted_shards import warn_of_ended_doubts
 from etcdmeta.model.health import count_writers
 from etcdmeta.model.moves import MoveStep, allowed_sources, assess_move
-from etcdmeta.model.plans import Move, PlanState
+from etcdmeta.model.plans import Move, PlanKind, PlanState
 from etcdmeta.model.retargeting import find_retargeting
+from etcdmeta.placement.layout import PlanDraft
 from etcdmeta.report.nodes import format_node_state, make_node_listing
+from etcdmeta.report.plan_review import review_plan
 from etcdmeta.report.shard_json import make_status_listing
 from etcdmeta.report.shard_troubles import count_shard_troubles
 from etcdmeta.report.stop_check import check_stop, describe_absence
@@ -125,8 +127,10 @@ def test_an_operator_cannot_take_away_the_owner_that_a_pull_needs(cluster, comma
 
 def test_an_absent_owner_can_be_removed_with_a_warning():
     cluster = gated(behind(1), owner(2), down=1).doubt(2, 1)
-    prepare(cluster, RemoveOwner(shard_id=1, node_id=1))
-    assert "node 1 may have the only complete copy of shard 1" in warn_of_ended_doubts(cluster.snapshot(), 1, [1])[0]
+    (notice,) = prepare(cluster, RemoveOwner(shard_id=1, node_id=1)).notices
+    assert "node 1 may have the only complete copy of shard 1" in notice
+    draft = PlanDraft(kind=PlanKind.REPAIR, moves=(Move(shard_id=1, from_node=1, to_node=3),))
+    assert notice in review_plan(cluster.snapshot(), draft)[1]
     assert not warn_of_ended_doubts(gated(behind(1), owner(2), owner(3), down=1).doubt(2, 1).snapshot(), 1, [1])
 
 

@@ -203,13 +203,8 @@ class MapDoubts:
         return described
 
     def _list_shards(self, snapshot: Snapshot, doubts: Doubts) -> pb.Doubts:
-        if doubts.has_all_shards:
-            owned = snapshot.shards_of(self._node_id)
-            copies = list(filter(None, (doubts.find(group, shard.id) for group, shard, _ in owned)))
-        else:
-            copies = doubts.list_copies()
         listed = pb.Doubts()
-        for copy in copies:
+        for copy in doubts.list_copies(snapshot):
             if found := find_live_shard(snapshot, copy.shard_id):
                 doubt = judge_doubt(snapshot, found[1], self._node_id, copy.pulled)
                 (listed.must_pull if doubt and doubt.sources else listed.may_serve).append(copy.shard_id)
@@ -224,7 +219,7 @@ def _find_report(snapshot: Snapshot, node_id: int, start: pb.Start) -> DoubtRepo
 
 def _load_doubts(snapshot: Snapshot, node_id: int, start: pb.Start) -> Doubts:
     report, record = _find_report(snapshot, node_id, start), snapshot.node_starts(node_id)
-    doubts = Doubts(start.complete_until, has_all_shards=report.has_all_shards)
+    doubts = Doubts(node_id, start.complete_until, has_all_shards=report.has_all_shards)
     if record is not None and not report.has_all_shards:
         doubts.reported_at = record.mod_revision if report.shards else 0
         for shard_id in report.shards:
