@@ -4,7 +4,7 @@ import pytest
 
 from etcdmeta.commands.damage import CountWithoutPush
 from etcdmeta.model.doubts import find_report
-from etcdmeta.replication.doubts import DoubtedCopy, Doubts
+from etcdmeta.replication.doubts import Doubts
 from etcdmeta.replication.gate import find_gate_doubts
 from etcdmeta.replication.reads import ShardFinder
 from tests.doubt.cluster import Cluster
@@ -40,12 +40,16 @@ def test_an_answer_names_a_write_that_has_outlasted_its_note(cluster, monkeypatc
         assert find_report(cluster.store.latest(), 2).has_written(cluster.shard)
 
 
-def test_a_doubt_that_has_ended_by_an_old_cache_returns_if_the_group_has_changed():
-    doubts = Doubts(0, has_all_shards=True)
-    for shard_id in (1, 2):
-        doubts.end(DoubtedCopy(shard_id, origin=10))
-    doubts.list_shards({1: 10, 2: 11})
-    assert doubts.list_copies() == [DoubtedCopy(2, origin=11)]
+def test_a_doubt_that_has_ended_by_an_old_cache_returns_if_the_group_has_changed(cluster):
+    cluster.nodes[2].stop()
+    cluster.create_shard(hours_ago=2)
+    old, doubts = cluster.store.read_consistent(), Doubts(1, 0, has_all_shards=True)
+    for copy in doubts.list_copies(old):
+        doubts.end(copy)
+    cluster.store.fail_owner(cluster.shard, 2, "it has missed writes")
+    current = cluster.store.read_consistent()
+    doubts.list_shards(current)
+    assert [copy.shard_id for copy in doubts.list_copies(current)] == [cluster.shard]
 
 
 def test_a_consistent_read_demands_that_the_gate_knows_of_the_return_of_its_partner(cluster):
