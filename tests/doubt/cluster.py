@@ -6,12 +6,15 @@ from copy import deepcopy
 from dataclasses import replace
 from unittest.mock import patch
 
+from etcdmeta.copies.doubt_reports import DoubtReporting
 from etcdmeta.copies.node_jobs import NodeJobs
+from etcdmeta.copies.pulling import Pulling
+from etcdmeta.copies.start_count import StartCount
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.doubts import find_doubt, find_report
 from etcdmeta.model.durations import DAY
 from etcdmeta.replication.gate import find_gate_doubts
-from etcdmeta.replication.tickets import find_count_revision, make_destination
+from etcdmeta.replication.tickets import make_destination
 from tests.rigs.parts import SHORT_TIMES, PartsRig
 from tests.rigs.waiting import TIMEOUT, wait_until
 
@@ -47,13 +50,14 @@ class Cluster(PartsRig):
 
     def start_node(self, node_id, **options):
         """Returns when the node has recorded its start."""
-        node, before = self.nodes[node_id], find_count_revision(self.store.read_consistent(), node_id)
+        node = self.nodes[node_id]
         node.open_gate(timeout=TIMEOUT)
         self.set_live(node_id)
         node.start(**options)
-        self.store.wait_for(lambda now: now.node_starts(node_id) and find_count_revision(now, node_id) > before)
-        wait_until(lambda: all(job.has_stepped.is_set() for job in node._copying._jobs._jobs[:2]), lambda: "no start")
-        self.store.wait_for(lambda now: now.node_starts(node_id).count == node.gate._file.starts)
+        first_jobs = [
+            job for job in node._copying._jobs._jobs if isinstance(job, Pulling | DoubtReporting | StartCount)
+        ]
+        wait_until(lambda: all(job.has_stepped.is_set() for job in first_jobs), lambda: "it has not started")
 
     def kill(self, *node_ids):
         for node_id in node_ids:

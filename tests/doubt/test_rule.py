@@ -203,16 +203,12 @@ def test_a_pull_from_a_copy_in_doubt_is_repeated_when_that_has_got_more(make):
     for node_id in (1, 2):
         cluster.wait_for_doubt(node_id, Doubt(sources=(), absent=(3,)))
     node, copy = cluster.nodes[1], cluster.nodes[1].copy
-
-    async def hang(_job):
-        await asyncio.Event().wait()
-
-    node.copy = hang
+    node.copy = AsyncMock(side_effect=ConnectionError)
     cluster.start_node(3)
     cluster.wait_until_sure(2)
     cluster.wait_for_doubt(1, Doubt(sources=(2, 3), absent=()))
-    node.copy = copy
     cluster.kill(3)
+    node.copy = copy
     cluster.store.remove_owner(cluster.shard, 3, force=True, reason="gone")
     assert cluster.first_answer(1) == BOTH
 

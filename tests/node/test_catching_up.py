@@ -13,6 +13,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from etcdmeta import admin
+from etcdmeta.model.start_counts import find_start_count
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node import DataPoint, Selection
 from etcdmeta.node.data.batches import to_rows
@@ -180,15 +181,19 @@ def test_an_older_image_does_not_trust_its_digests(start_owners, tmp_path, is_ma
     owners.target.stop(TIMEOUT)
     folder = owners.target.storage.folder.parent
     shutil.copytree(folder, tmp_path / "image")
-    owners.restart(1)
-    owners.rig.wait_for(lambda now: now.verification(owners.target.node_id).starts == 2)
+
+    def restart_and_count():
+        count = find_start_count(owners.rig.store.read_consistent(), owners.target.node_id)
+        owners.restart(1)
+        owners.rig.wait_for(lambda now: now.verification(owners.target.node_id).starts > count)
+
+    restart_and_count()
     owners.target.stop(TIMEOUT)
     if is_marked:
         owners.miss(make_points([HOURS], [0]))
     shutil.copytree(tmp_path / "image", folder, dirs_exist_ok=True)
     owners.target.storage.rows[owners.shard.id].popitem()
-    owners.restart(1)
-    owners.rig.wait_for(lambda now: now.verification(owners.target.node_id).starts == 3)
+    restart_and_count()
     owners.shard.wait_until_all_serve()
     owners.check_equal()
 
