@@ -11,7 +11,7 @@ from typing import Any
 from etcdmeta.commands.doubts import ReportDoubts
 from etcdmeta.copies.context import DoubtKeeper, JobContext
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
-from etcdmeta.model.doubts import find_report, list_partners, list_reports
+from etcdmeta.model.doubts import find_stored_report, list_partners, list_reports
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.starts_record import MAX_DOUBT_IDS, MAX_WRITTEN_SHARDS, NO_LIST, DoubtReport
@@ -93,7 +93,7 @@ class DoubtReporting(NodeJob):
         """The doubts are read before the notes, because a pull notes its shard before it ends a doubt."""
         node_id, epoch = self._context.node_id, snapshot.position.epoch
         command = ReportDoubts(node_id=node_id, epoch=epoch, **self._describe_doubts(snapshot))
-        report, stored = command.make_report(), find_report(snapshot, node_id)
+        report, stored = command.make_report(), find_stored_report(snapshot, node_id)
         asked = {
             i: each for i, each in list_reports(snapshot) if node_id in each.asked_node_ids and each.epoch == epoch
         }

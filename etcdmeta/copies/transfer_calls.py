@@ -16,7 +16,7 @@ from etcdmeta.copies.copy_room import Claim, CopyRoom, Report
 from etcdmeta.copies.headway import Headway
 from etcdmeta.copies.pace import Pace
 from etcdmeta.copies.shard_transfer import CopyJob, CopySource
-from etcdmeta.model.doubts import find_report
+from etcdmeta.model.doubts import find_stored_report
 from etcdmeta.model.entities import Shard, ShardGroup
 from etcdmeta.model.files_after_restore_rules import MergeStep
 from etcdmeta.model.snapshot import Snapshot
@@ -93,7 +93,7 @@ async def pull_shard(context: JobContext, snapshot: Snapshot, shard_id: int, sou
     It also runs on a nearly full disk. It mostly adds nothing, and reads and drains are waiting for it.
     """
     token = PULL_TOKEN if ends_doubt else PULL_ANY_TOKEN
-    if ends_doubt and find_report(snapshot, source) is None:
+    if ends_doubt and find_stored_report(snapshot, source) is None:
         # Its gate would wait for a pause in its writes. A plain export does not, unless it looks like a merge.
         token = max(snapshot.shard(shard_id).last_attempt, MERGE_TOKEN + snapshot.is_held)
     await _add_points(context, snapshot, shard_id, source, token, _no_report, is_pull=True)

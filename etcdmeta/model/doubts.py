@@ -28,11 +28,15 @@ class Doubt(NamedTuple):
 
 def find_report(snapshot: Snapshot, node_id: int) -> DoubtReport | None:
     """None if the node knows no doubt. A node that was rolled back to 0.7.0 may have left a report behind."""
+    report = find_stored_report(snapshot, node_id)
+    liveness = None if report is None else snapshot.liveness(node_id)
+    return report if liveness is None or liveness.schema_version >= _FIRST_SCHEMA_VERSION else None
+
+
+def find_stored_report(snapshot: Snapshot, node_id: int) -> DoubtReport | None:
+    """Like `find_report`, but also for a node with an agent of 0.7.0, whose database may be newer."""
     record = snapshot.node_starts(node_id)
-    if record is None or record.doubts is None:
-        return None
-    liveness = snapshot.liveness(node_id)
-    return record.doubts if liveness is None or liveness.schema_version >= _FIRST_SCHEMA_VERSION else None
+    return None if record is None else record.doubts
 
 
 def list_reports(snapshot: Snapshot) -> Iterator[tuple[int, DoubtReport]]:

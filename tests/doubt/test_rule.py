@@ -414,6 +414,16 @@ def test_waiting_reads_leave_the_gate_threads_for_pulls(make, monkeypatch):
     assert asyncio.run(pull_beside_reads())
 
 
+def test_a_copy_in_doubt_beside_an_agent_of_the_last_release_ends_no_other_doubt(make, monkeypatch):
+    cluster = make(3)
+    monkeypatch.setattr("tests.rigs.parts.SCHEMA_VERSION", 1)
+    cluster.kill(1, 2, 3)
+    cluster.start_node(2)
+    monkeypatch.undo()
+    cluster.start_node(1)
+    cluster.wait_for_doubt(1, Doubt(sources=(), absent=(3,)))
+
+
 def test_a_file_of_the_last_release_counts_as_an_orderly_stop(make):
     cluster = make(2)
     cluster.kill(1)
