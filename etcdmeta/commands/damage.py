@@ -231,15 +231,21 @@ class CountWithoutPush(Command):
         node = get_unremoved_node(snapshot, self.node_id)
         _check_count(self.count)
         snapshot.require_readable(f"the count of starts of node {node.id}", "starts", node.id)
-        key, record = keys.starts(node.id), snapshot.node_starts(node.id)
+        record = snapshot.node_starts(node.id)
         summary = f"node {node.id} has started or stored rows, so older images of its disk are outdated"
         result = {"node_id": node.id}
-        if record is None:
-            first = encode_record(NodeStarts(node_id=node.id, count=self.count))
-            return TransactionBuilder().require_absent(key).put(key, first).build(summary, result)
-        if record.count >= self.count:
+        if record is not None and record.count >= self.count:
             return unchanged(summary, result)
-        return TransactionBuilder().update(key, record, count=self.count).build(summary, result)
+        return change_starts(node.id, record, count=self.count).build(summary, result)
+
+
+def change_starts(node_id: int, record: NodeStarts | None, **changes: object) -> TransactionBuilder:
+    """Writes these fields of ``starts/N``, which need not exist yet."""
+    key = keys.starts(node_id)
+    if record is not None:
+        return TransactionBuilder().update(key, record, **changes)
+    first = NodeStarts(node_id=node_id).model_copy(update=changes)
+    return TransactionBuilder().require_absent(key).put(key, encode_record(first))
 
 
 def _check_count(count: int) -> None:

@@ -8,17 +8,15 @@ from etcdmeta.commands.base import (
     Command,
     CommandContext,
     PreparedTransaction,
-    TransactionBuilder,
     check_reason,
     unchanged,
 )
+from etcdmeta.commands.damage import change_starts
 from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.starts_record import DoubtReport, NodeStarts, Pulls, find_doubts_at_start
-from etcdmeta.records import keys
-from etcdmeta.records.codec import encode_record
 
 
 class ReportDoubts(Command):
@@ -55,14 +53,11 @@ class ReportDoubts(Command):
         check_reason(self.problem)
         node = get_unremoved_node(snapshot, self.node_id)
         snapshot.require_readable(f"the doubts of node {node.id}", "starts", node.id)
-        key, record, report = keys.starts(node.id), snapshot.node_starts(node.id), self.make_report()
+        record, report = snapshot.node_starts(node.id), self.make_report()
         summary, result = f"node {node.id} {self._describe()}", {"node_id": node.id}
-        if record is None:
-            first = encode_record(NodeStarts(node_id=node.id, doubts=report))
-            return TransactionBuilder().require_absent(key).put(key, first).build(summary, result)
-        if record.doubts == report:
+        if record is not None and record.doubts == report:
             return unchanged(summary, result)
-        return TransactionBuilder().update(key, record, doubts=report).build(summary, result)
+        return change_starts(node.id, record, doubts=report).build(summary, result)
 
     def _describe(self) -> str:
         if self.has_all_shards:
@@ -102,14 +97,11 @@ class RecordStart(Command):
             raise InvalidInput(f"invalid id of a start: {self.start_id}", value=self.start_id, rule="it has 64 bits")
         node = get_unremoved_node(snapshot, self.node_id)
         snapshot.require_readable(f"the start of node {node.id}", "starts", node.id)
-        key, record, result = keys.starts(node.id), snapshot.node_starts(node.id), {"node_id": node.id}
+        record, result = snapshot.node_starts(node.id), {"node_id": node.id}
         doubts = find_doubts_at_start(record, self.start_id, self.stopped_id) if self.start_id else None
         summary = f"the database of node {node.id} has started"
         if doubts is None or doubts.has_all_shards:
             summary += ", and knows no doubt" if doubts is None else ", with all its shards in doubt"
         if self.is_done(snapshot):
             return unchanged(summary, result)
-        if record is None:
-            first = encode_record(NodeStarts(node_id=node.id, doubts=doubts, start_id=self.start_id))
-            return TransactionBuilder().require_absent(key).put(key, first).build(summary, result)
-        return TransactionBuilder().update(key, record, doubts=doubts, start_id=self.start_id).build(summary, result)
+        return change_starts(node.id, record, doubts=doubts, start_id=self.start_id).build(summary, result)
