@@ -59,6 +59,10 @@ class DoubtReporting(NodeJob):
         size += self.doubts.count_listed() // _SHARDS_PER_REST
         return Sleep(rest=context.times.check * (1 + size))
 
+    def find_longest_pause(self) -> float:
+        """Reads wait for the report, and no news from the metadata says that the node has got its fence."""
+        return self._context.times.check if self.doubts else super().find_longest_pause()
+
     async def report(self) -> bool:
         """Returns False if the node cannot report yet. Raises the errors of the store."""
         async with self._turn:

@@ -183,7 +183,7 @@ class Program:
             await self._write([START + week * WEEK + next(self._numbers) for _ in range(points)])
 
     async def list_pulled(self, _nothing):
-        return [call.args[1] for call in self._pulls.call_args_list]
+        return [call.args[2] for call in self._pulls.call_args_list]
 
     async def read_check_seconds(self, _nothing):
         return sum(self._check_seconds)
