@@ -168,11 +168,11 @@ class BaseNode(Agent):
     async def _wait_until_seen_as_live(self) -> None:
         """Waits until the node's own cache shows that it is live.
 
-        Until then it would take itself for down, and begin no catch-up.
+        Until then it would take itself for down, and begin no catch-up. A cache file can still have the previous lease.
         """
-        if self.fence() is not None:  # otherwise it starts without etcd
+        if (fence := self.fence()) is not None:  # otherwise it starts without etcd
             with suppress(WaitTimedOut):
-                await run_in_thread(self.store.wait_for, lambda snapshot: snapshot.is_live(self.node_id))
+                await run_in_thread(self.store.wait_for, lambda snapshot: snapshot.revision >= fence.create_revision)
 
     async def _open_port(self) -> ServerCertificates | None:
         """Returns the certificates, if the nodes use mutual TLS."""

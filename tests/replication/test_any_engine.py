@@ -429,7 +429,7 @@ def test_an_older_image_heals(db, shares_in_image, shares_later, shares_at_end):
 @pytest.mark.long
 @pytest.mark.parametrize("counts", ["while it runs", "at its stop"])
 def test_an_image_of_a_running_node_is_outdated_by_later_writes(db, monkeypatch, counts):
-    monkeypatch.setattr("etcdmeta.copies.start_count._STOP_TIMEOUT_SECONDS", TIMEOUT)
+    monkeypatch.setattr("etcdmeta.copies.start_count.STOP_TIMEOUT_SECONDS", TIMEOUT)
     node, _ = db.create(nodes=2, replicas=2)
     wait_for_count(db, node, lambda: node.start(raise_start_count=3600 if counts == "at its stop" else 0.02))
     gate_file = node.gate.path.read_bytes()
@@ -450,7 +450,7 @@ def test_a_stop_before_the_start_was_counted_outdates_an_image(db, monkeypatch):
     gate_file = node.gate.path.read_bytes()
     has_begun = threading.Event()
     monkeypatch.setattr(StartCount, "step", lambda _: has_begun.set() or asyncio.Event().wait())
-    monkeypatch.setattr("etcdmeta.copies.start_count._STOP_TIMEOUT_SECONDS", TIMEOUT)
+    monkeypatch.setattr("etcdmeta.copies.start_count.STOP_TIMEOUT_SECONDS", TIMEOUT)
     node.open_gate()
     node.start()
     assert has_begun.wait(TIMEOUT)
