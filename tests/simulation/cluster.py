@@ -93,7 +93,7 @@ class Cluster:
         gate = node.program and node.program._gate
         if not gate or self.has_older_count(node) or copy.is_known_damaged:
             return True
-        return gate._doubts.doubts._find(shard_id, self.find_group(shard_id).mod_revision) is not None
+        return find_doubted_copy(gate, self.snapshot, shard_id) is not None
 
     def was_disturbed(self, shard_id, since):
         """Whether any copy was damaged or removed since this time. Earlier knowledge of its rows is then worthless."""
@@ -115,3 +115,10 @@ def list_moves(snapshot):
 
 def list_write_set(shard):
     return [owner for owner in shard.owners if owner.status in ("active", "leaving", "copying")]
+
+
+def find_doubted_copy(gate, snapshot, shard_id):
+    """`Doubts.find` without its lock, at which another thread could run."""
+    doubts = gate._doubts.doubts
+    origin = doubts._find_origin(snapshot, snapshot.group_of_shard(shard_id), snapshot.shard(shard_id))
+    return doubts._find(shard_id, origin)

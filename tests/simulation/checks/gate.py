@@ -10,10 +10,10 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.replication.gate import Gate, _is_pull, _Use
-from etcdmeta.replication.tickets import PULL_ANY_TOKEN
+from etcdmeta.replication.tickets import NO_REVISION, PULL_ANY_TOKEN
 from tests.points_campaign.node import wrap
 from tests.simulation.checks.doubt import check_note
-from tests.simulation.cluster import list_write_set
+from tests.simulation.cluster import find_doubted_copy, list_write_set
 from tests.simulation.probes import observe, require
 from tests.simulation.world.scheduler import scheduler
 
@@ -33,8 +33,7 @@ class _Knowledge(NamedTuple):
     @classmethod
     def of(cls, gate, shard_id):
         snapshot, is_damaged = gate._store.latest(), shard_id in gate.damaged_shards()
-        origin = snapshot.find_shard(shard_id) and snapshot.group_of_shard(shard_id).mod_revision
-        doubted = origin and gate._doubts.doubts._find(shard_id, origin)
+        doubted = snapshot.find_shard(shard_id) and find_doubted_copy(gate, snapshot, shard_id)
         return cls(snapshot, gate._floor.generation, gate._file.starts, is_damaged, doubted and doubted.pulled)
 
 
@@ -125,6 +124,8 @@ def _find_objection(known, use, ticket):
 def _find_doubt_objection(known, use, shard, ticket):
     if known.pulled is None or use is _Use.WRITE or ticket.token == PULL_ANY_TOKEN:
         return ""
+    if use is _Use.READ and ticket.revision == NO_REVISION:
+        return ""  # A read without etcd may be incomplete.
     asked = {ticket.node_id, *known.pulled}
     must_pull = any(owner.node_id not in asked for owner in shard.intact_owners(known.snapshot))
     return "the copy is in doubt" if must_pull or _is_pull(ticket) else ""
