@@ -81,10 +81,10 @@ class Operator:
         cluster, shard_id = self._cluster, copy.shard_id
         snapshot, owners = cluster.snapshot, cluster.snapshot.shard(shard_id).owners
         stopped = [owner.node_id for owner in owners if owner.node_id != copy.node.id]
-        began, was_lost = scheduler.now, copy.is_lost
-        with as_operator(self._stage):
         if not stopped:
             return
+        began, was_lost = scheduler.now, copy.is_lost
+        with as_operator(self._stage):
             answer = ok_to_stop(self._stage.store, dice.choice(stopped), min_copies=len(stopped), timeout=5)
             self._stage.note(f"the operator hears: {answer}")
             attempts = {shard.last_attempt for shard in cluster.list_versions(shard_id, snapshot)}
