@@ -64,10 +64,10 @@ class DoubtKeeper(Protocol):
         """The shards that may have taken points at this time or later. None if the notes do not say."""
 
     def renew(self) -> None:
-        """Makes the next start one in doubt. If no copy is in doubt now, `Doubts.since` becomes the present."""
+        """Records on the disk that the node runs. If no copy is in doubt, `Doubts.since` becomes the present."""
 
     def prove_stop(self) -> None:
-        """Spares the next start the doubt, unless there is one now. The count of starts covers all writes."""
+        """Records an orderly stop, unless a copy is in doubt. The count of starts must cover all writes."""
 
 
 class SearchedShards(Protocol):

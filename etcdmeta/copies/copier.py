@@ -331,7 +331,7 @@ class Copier(NodeJob):
         return self._source_pulls[copy.key] | {copy.source} if copy.key in self._source_pulls else None
 
     async def _inherit_doubt(self, copy: RequestedCopy, pulled: frozenset[int] | None) -> None:
-        """The copy is as sure as its source. The metadata must show a doubt before it shows that the owner serves."""
+        """Gives the copy its source's doubt. The metadata must show that before it shows that the owner serves."""
         if (reporting := self._doubt_reporting) is not None:
             reporting.doubts.inherit(copy.shard.id, pulled)
             if pulled is not None and not await reporting.report():

@@ -26,7 +26,7 @@ _LONGEST_REST_SECONDS = 5.0
 
 
 class Pulling(NodeJob):
-    """Pulls ``at_once`` shards at a time. While the node has no doubts, it renews the time from which it would."""
+    """Pulls ``at_once`` shards at a time. While the node has no doubts, it only renews `Doubts.since`."""
 
     NAME = "pulling the shards in doubt"
 
@@ -80,7 +80,7 @@ class Pulling(NodeJob):
         await self._tasks.close()
 
     async def _renew(self) -> None:
-        """An older time only makes the next doubt dearer, so a failure holds up no pull."""
+        """Renews `Doubts.since`. A failure is only logged, because an older time merely causes more pulls."""
         context = self._context
         if self._renew_at <= context.monotonic():
             self._renew_at = context.monotonic() + context.times.raise_start_count

@@ -780,7 +780,7 @@ class Snapshot:
         return None if row is None else self.decode(Verification, row, node_id)
 
     def node_starts(self, node_id: int) -> NodeStarts | None:
-        """What follows from the node's starts. None if it has reported nothing of that kind."""
+        """The node's count of starts, and its copies in doubt. None if it has reported neither."""
         row = self.tables.starts.get(node_id)
         return None if row is None else self.decode(NodeStarts, row, node_id)
 

@@ -1,4 +1,4 @@
-"""`NodeStarts`: the record with what follows from a node's starts."""
+"""`NodeStarts`: the record with a node's count of starts, and its copies in doubt."""
 
 from functools import cached_property
 

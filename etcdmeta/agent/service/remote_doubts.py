@@ -35,7 +35,7 @@ _NEVER = 2**63 - 1
 
 
 def parse_start(request: pb.WatchShardMapRequest | pb.WatchTasksRequest) -> pb.Start | None:
-    """None if the database knows no doubt."""
+    """Returns the start that the database declares, or None. Raises `InvalidInput`."""
     if not request.HasField("start"):
         return None
     start = request.start
@@ -81,7 +81,7 @@ class RemoteDoubts:
         return not self.applies_to(self._start, self._store.latest())
 
     def confirm(self, recorded: Snapshot) -> None:
-        """For a current snapshot that has the start."""
+        """Lets the jobs commit. ``recorded`` is a current snapshot that has the id of the start."""
         if self.applies_to(self._start, recorded):
             self._is_recorded.set()
             self.renew()
@@ -109,7 +109,7 @@ class RemoteDoubts:
             self.doubts.since = self._store.internal.clock.now()
 
     def prove_stop(self) -> None:
-        """The end of a stream is no stop of the database."""
+        """Does nothing: the database may go on running after its stream has ended."""
 
 
 class StartRecording:
