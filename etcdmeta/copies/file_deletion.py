@@ -22,6 +22,7 @@ from etcdmeta.copies.leftover_list import LeftoverList
 from etcdmeta.copies.leftover_news import LeftoverNews, News
 from etcdmeta.copies.shard_tasks import ShardTasks
 from etcdmeta.errors import EtcdMetaError, StoreClosed
+from etcdmeta.model.doubts import list_sources
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.leftover_files_rules import Fate, Origin, find_leftovers, find_released
@@ -55,6 +56,7 @@ class _Decision(NamedTuple):
     to_discard: frozenset[int] = frozenset()
     next_end: float = math.inf
     without_grace: Mapping[int, int] = {}
+    needed: frozenset[int] = frozenset()
 
 
 class FileDeletion(NodeJob):
@@ -171,9 +173,9 @@ class FileDeletion(NodeJob):
         decision = _Decision(
             findings.epoch, origins, due, to_discard=to_discard, next_end=next_end, without_grace=without_grace
         )
-        if self._hand_over is None:
-            return decision
         to_share = moved.difference(requests.discarded, findings.dropped, find_released(snapshot, node_id))
+        if self._hand_over is None:
+            return decision._replace(needed=to_share)
         to_share_now = self._hand_over.choose(snapshot, to_share, due)
         return decision._replace(to_share=to_share, to_share_now=to_share_now)
 
@@ -263,4 +265,7 @@ def _may_delete(snapshot: Snapshot, node_id: int, shard_id: int, decision: _Deci
     if origin is Origin.MOVED and shard_id in decision.to_share:
         # If the owners have changed, the new ones may lack rows, or this node may have got more.
         return snapshot.shard(shard_id) == handed
+    if origin is Origin.MOVED and shard_id in decision.needed:
+        shard = snapshot.shard(shard_id)
+        return bool(list_sources(snapshot, shard)) and not shard.data_losses
     return origin is not None
