@@ -64,8 +64,8 @@ class ReportDamage(Command):
 class AcceptDamage(Command):
     """Lets a damaged owner serve what is left of its copy, because no intact one exists.
 
-    Its node removes the damaged parts, and then sends `EndDamage`. The shard gets a `DataLoss`, upon which every node
-    that has rows of the shard pushes them.
+    Its node removes the damaged parts, and then sends `EndDamage`. The shard gets a `DataLoss`, upon which the owner
+    pulls from every node that may have files of it.
 
     Compares: ``mod(group)``.
     Writes: ``group``.

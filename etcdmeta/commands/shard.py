@@ -222,6 +222,7 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
     shard.last_attempt += 1
     attempt, now = shard.last_attempt, edit.context.now
     edit.put_owner(target, status=OwnerStatus.COPYING, source=source, attempt=attempt, since=now, reason="")
+    edit.put_owner(target, holders=tuple(node_id for node_id in source_owner.holders if node_id != target))
     if existing is not None:
         edit.put_owner(target, retries=_count_retries(edit, existing))
     if is_catching_up:
@@ -737,8 +738,13 @@ class ShardEdit:
     def record_data_loss(self, node_id: int, cause: str, advice: str = "") -> None:
         """Stores that this owner serves without a copy that is known to be complete; see `DataLoss`.
 
-        Adds a sentence to ``notices``, which `build` passes on.
+        The owner must then pull from all nodes that may have files, and so must the running copies of it. Adds a
+        sentence to ``notices``, which `build` passes on.
         """
+        holders = {*self.shard.former_owners, *(owner.node_id for owner in self.shard.owners)}
+        for owner in self.shard.owners:
+            if owner.node_id == node_id or (owner.status == OwnerStatus.COPYING and owner.source == node_id):
+                owner.holders[:] = sorted(holders - {node_id, owner.node_id})
         self.shard.data_losses.add(time=self.context.now, node_id=node_id, cause=cause)
         del self.shard.data_losses[:-MAX_DATA_LOSSES]
         notice = f"shard {self.shard.id} may lack points: node {node_id} {cause}"
@@ -747,6 +753,10 @@ class ShardEdit:
     def remove_owner(self, node_id: int) -> None:
         while (index := self._index_of(node_id)) is not None:
             del self.shard.owners[index]
+        self.add_former_owner(node_id)
+
+    def add_former_owner(self, node_id: int) -> None:
+        self.shard.former_owners[:] = sorted({*self.shard.former_owners, node_id})
 
     def delete_progress(self, owner: ShardOwner) -> None:
         """Deletes the progress of a copy that ends, for whatever reason. That tells the node to stop copying."""

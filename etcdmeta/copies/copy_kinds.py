@@ -23,8 +23,8 @@ class CopyKind(Enum):
     NEW = auto()  # It has not served the shard, as in a move.
     RETURN = auto()  # It has served the shard, and has only missed writes.
     HEAL = auto()  # Its copy was damaged, and the damaged parts are removed.
-    MERGE = auto()  # After a restore, it adds the points of another node to a shard that it may be serving.
-    PULL = auto()  # It serves the shard, but its copy is in doubt.
+    MERGE = auto()  # After a restore or a loss, it adds the points of another node to a shard that it may be serving.
+    PULL = auto()  # It serves the shard, but its copy is in doubt after a crash.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

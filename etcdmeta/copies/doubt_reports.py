@@ -118,11 +118,9 @@ class DoubtReporting(NodeJob):
             if question.asked_revision and (found := find_live_shard(snapshot, copy.shard_id)):
                 partners = list_partners(snapshot, found[1], self._context.node_id)
                 partner_ids |= {owner.node_id for owner in partners} - copy.pulled
-        fields: dict[str, Any] = {"asked_node_ids": tuple(sorted(partner_ids))}
+        fields: dict[str, Any] = {"asked_node_ids": tuple(sorted(partner_ids)), "problem": self.doubts.problem}
         if question.epoch == snapshot.position.epoch:
             fields |= {"asked_revision": question.asked_revision, "asked_since": question.asked_since}
-        if copies:
-            fields["problem"] = self.doubts.problem
         if len(copies) + sum(map(len, pulls.values())) > MAX_DOUBT_IDS:
             return fields | {"has_all_shards": True}
         listed = tuple((node_id, tuple(shard_ids)) for node_id, shard_ids in sorted(pulls.items()))

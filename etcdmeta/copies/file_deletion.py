@@ -1,7 +1,8 @@
 """Deletes the files of shards that a node no longer owns, unless `FileInventory` keeps them.
 
-If the database can share its rows, the files of a shard that still exists are handed over first. Those of a group
-that was deleted for the max size of its policy have no grace period, unless that is endless.
+Those of a shard that still exists stay while they may be its last copy. If the database can share its rows, it also
+pushes them first. The files of a group that was deleted for the max size of its policy have no grace period, unless
+that is endless.
 """
 
 from __future__ import annotations
@@ -13,19 +14,20 @@ from collections.abc import Collection, Hashable, Mapping
 from typing import NamedTuple
 
 from etcdmeta import clock
+from etcdmeta.commands.holders import AddHolder
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.file_inventory import FileInventory, Findings
 from etcdmeta.copies.grace_periods import GraceSaving, UnownedShards, to_nanoseconds
-from etcdmeta.copies.hand_over import HandOver
+from etcdmeta.copies.hand_over import HandOver, end_pulls_from_node
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.leftover_list import LeftoverList
 from etcdmeta.copies.leftover_news import LeftoverNews, News
 from etcdmeta.copies.shard_tasks import ShardTasks
 from etcdmeta.errors import EtcdMetaError, StoreClosed
-from etcdmeta.model.doubts import list_sources
 from etcdmeta.model.entities import Shard
+from etcdmeta.model.holders import is_unknown_holder
 from etcdmeta.model.leftover_files_record import Leftovers
-from etcdmeta.model.leftover_files_rules import Fate, Origin, find_leftovers, find_released
+from etcdmeta.model.leftover_files_rules import Fate, Origin, find_leftovers, find_released, why_files_stay
 from etcdmeta.model.max_size import find_deleted_for_size
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.store.listeners import Publication
@@ -42,7 +44,8 @@ class _Decision(NamedTuple):
     """What a look has found.
 
     - ``origins``: all leftovers. ``due``: those whose grace period is over.
-    - ``to_share``: those that need a hand-over, now or later. ``to_share_now``: see `HandOver.choose`.
+    - ``wanted``: those of live shards whose points nobody has given up. ``to_share_now``: see `HandOver.choose`.
+    - ``staying``: for the due ones that must stay, the result of `why_files_stay`.
     - ``to_discard``: those with dropped points that the node's record does not call discarded yet.
     - ``next_end``: when the next grace period ends, by the monotonic clock of the context.
     - ``without_grace``: those that are due because their groups were deleted for size, with the time of that.
@@ -51,12 +54,12 @@ class _Decision(NamedTuple):
     epoch: int = 0
     origins: Mapping[int, Origin] = {}
     due: frozenset[int] = frozenset()
-    to_share: frozenset[int] = frozenset()
+    wanted: frozenset[int] = frozenset()
+    staying: Mapping[int, str] = {}
     to_share_now: Mapping[int, Hashable] = {}
     to_discard: frozenset[int] = frozenset()
     next_end: float = math.inf
     without_grace: Mapping[int, int] = {}
-    needed: frozenset[int] = frozenset()
 
 
 class FileDeletion(NodeJob):
@@ -170,14 +173,30 @@ class FileDeletion(NodeJob):
         next_end = self._unowned.find_next_end(set(expired))
         moved = frozenset(shard_id for shard_id, origin in origins.items() if origin is Origin.MOVED)
         to_discard = moved.intersection(findings.dropped).difference(record.discarded if record else ())
-        decision = _Decision(
-            findings.epoch, origins, due, to_discard=to_discard, next_end=next_end, without_grace=without_grace
+        wanted = moved.difference(requests.discarded, findings.dropped, find_released(snapshot, node_id))
+        self._correct_holders(snapshot, moved, wanted)
+        reasons = {shard_id: why_files_stay(snapshot, snapshot.shard(shard_id), node_id) for shard_id in due & wanted}
+        return _Decision(
+            findings.epoch,
+            origins,
+            due,
+            wanted=wanted,
+            staying={shard_id: reason for shard_id, reason in reasons.items() if reason},
+            to_share_now={} if self._hand_over is None else self._hand_over.choose(snapshot, wanted, due),
+            to_discard=to_discard,
+            next_end=next_end,
+            without_grace=without_grace,
         )
-        to_share = moved.difference(requests.discarded, findings.dropped, find_released(snapshot, node_id))
-        if self._hand_over is None:
-            return decision._replace(needed=to_share)
-        to_share_now = self._hand_over.choose(snapshot, to_share, due)
-        return decision._replace(to_share=to_share, to_share_now=to_share_now)
+
+    def _correct_holders(self, snapshot: Snapshot, moved: Collection[int], wanted: Collection[int]) -> None:
+        """After a loss, the owners must pull from all files that are wanted, and from no others."""
+        context = self._context
+        for shard_id in sorted(moved):
+            if shard_id not in wanted:
+                end_pulls_from_node(context, snapshot, shard_id)
+            elif is_unknown_holder(snapshot.shard(shard_id), context.node_id):
+                epoch = snapshot.position.epoch
+                context.commits.try_once(AddHolder(shard_id=shard_id, node_id=context.node_id, epoch=epoch))
 
     def _find_without_grace(self, snapshot: Snapshot, origins: Mapping[int, Origin]) -> dict[int, int]:
         """Returns the leftovers that are due at once, with the time at which their groups were deleted for size."""
@@ -188,13 +207,14 @@ class FileDeletion(NodeJob):
     async def _start_tasks(self) -> float:
         """Starts the work that is due. Returns the seconds until something that has failed may be tried again."""
         decision = self._decision
-        self._news.watched = decision.to_share
+        self._news.watched = decision.wanted
         # The hand-overs come first, so that none begins for a shard that is then deleted without one.
         next_hand_over = await self._hand_overs.want(decision.to_share_now)
         if self._hand_over is not None:
-            self._hand_over.forget_others(decision.to_share, decision.to_share_now)
+            self._hand_over.forget_others(decision.to_share_now)
         # A hand-over that was just cancelled may still read the files. Its end causes another look.
-        plain = await self._context.threads.run(_list_plain_deletions, decision, self._hand_overs.list_running())
+        left_out = decision.staying if self._hand_over is None else decision.wanted
+        plain = await self._context.threads.run(_list_due, decision, left_out, self._hand_overs.list_running())
         next_deletion = await self._deletions.want(plain)
         return min(next_deletion, next_hand_over)
 
@@ -204,7 +224,9 @@ class FileDeletion(NodeJob):
 
     def _find_fate(self, shard_id: int) -> Fate:
         delete_at = self._decision.without_grace.get(shard_id, self._unowned.delete_at(shard_id))
-        failure = None if self._hand_over is None else self._hand_over.failures.get(shard_id)
+        if self._hand_over is None:
+            return Fate(delete_at, self._decision.staying.get(shard_id, ""))
+        failure = self._hand_over.failures.get(shard_id)
         return Fate(delete_at) if failure is None else Fate(delete_at, failure.problem, failure.gave_intact_rows)
 
     def _postpone(self) -> None:
@@ -226,7 +248,8 @@ class FileDeletion(NodeJob):
 
     async def _delete(self, shard_id: int, handed_over: Shard | None = None) -> None:
         context, decision = self._context, self._decision
-        if shard_id not in decision.due:
+        lacks_push = self._hand_over is not None and shard_id in decision.wanted and handed_over is None
+        if shard_id not in decision.due or lacks_push:
             return
         with context.reservations.hold(shard_id) as is_reserved:
             if not is_reserved:
@@ -245,9 +268,8 @@ class FileDeletion(NodeJob):
                 await context.drop(shard_id, is_for_size=bool(find_deleted_for_size(snapshot, [shard_id])))
 
 
-def _list_plain_deletions(decision: _Decision, left_out: Collection[int]) -> dict[int, None]:
-    """Lists the shards that are due and need no hand-over."""
-    return dict.fromkeys(sorted(decision.due.difference(decision.to_share, left_out)))
+def _list_due(decision: _Decision, *left_out: Collection[int]) -> dict[int, None]:
+    return dict.fromkeys(sorted(decision.due.difference(*left_out)))
 
 
 def _keeps_everything(snapshot: Snapshot) -> bool:
@@ -262,10 +284,8 @@ def _may_delete(snapshot: Snapshot, node_id: int, shard_id: int, decision: _Deci
     if shard_id in decision.without_grace and _keeps_everything(snapshot):
         return False
     origin = find_leftovers(snapshot, node_id, [shard_id]).get(shard_id)
-    if origin is Origin.MOVED and shard_id in decision.to_share:
-        # If the owners have changed, the new ones may lack rows, or this node may have got more.
-        return snapshot.shard(shard_id) == handed
-    if origin is Origin.MOVED and shard_id in decision.needed:
-        shard = snapshot.shard(shard_id)
-        return bool(list_sources(snapshot, shard)) and not shard.data_losses
-    return origin is not None
+    if origin is not Origin.MOVED or shard_id not in decision.wanted:
+        return origin is not None
+    shard = snapshot.shard(shard_id)
+    # If the owners have changed since a push, the new ones may lack rows, or this node may have got more.
+    return not why_files_stay(snapshot, shard, node_id) and handed in (None, shard)

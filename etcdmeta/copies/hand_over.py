@@ -1,4 +1,4 @@
-"""Gives the owners of a shard the rows of a former owner, before that one deletes its files."""
+"""Pushes the rows of a former owner to the owners, before it deletes its files, or if they cannot be pulled."""
 
 from __future__ import annotations
 
@@ -7,13 +7,16 @@ import logging
 from collections.abc import Callable, Collection, Hashable, Mapping
 from typing import NamedTuple
 
+from etcdmeta.commands.holders import EndPull
 from etcdmeta.commands.leftovers import ReportHandOver
 from etcdmeta.copies.cancellation import cancel_once
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.sharing import ShareOutcome, ShareResult, Sharing
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.doubted_shards import list_pulling
-from etcdmeta.model.entities import DataLoss, Shard
+from etcdmeta.model.doubts import find_report
+from etcdmeta.model.entities import Shard
+from etcdmeta.model.holders import find_last_loss, list_lacking_owners
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.verification_record import format_rows_and_tombstones
@@ -41,34 +44,38 @@ class HandOver:
         self._sharing = sharing
         self._on_problem = on_problem
         self._running: dict[int, asyncio.Task[ShareOutcome]] = {}
-        self._answered_losses: dict[int, DataLoss] = {}
-        """By shard id, the latest loss after which the owners have got this node's rows."""
 
     def choose(self, snapshot: Snapshot, shard_ids: Collection[int], due: Collection[int]) -> dict[int, Hashable]:
         """Those of the shards that must be handed over now, each with a value that changes with its owners.
 
-        These are the ``due`` ones, and those whose owners are known to lack points. Any thread may call this.
+        These are the ``due`` ones, and those that no pull can bring after a loss. Any thread may call this.
         """
         chosen: dict[int, Hashable] = {}
         for shard_id in sorted(shard_ids):
             shard = snapshot.shard(shard_id)
-            has_new_loss = bool(shard.data_losses) and shard.data_losses[-1] != self._answered_losses.get(shard_id)
-            if has_new_loss or shard_id in due:
+            if shard_id in due or (shard.data_losses and self._cannot_be_pulled(snapshot, shard)):
                 liveness = tuple(snapshot.is_live(owner.node_id) for owner in shard.owners)
                 chosen[shard_id] = hash((shard, liveness, *list_pulling(snapshot, shard), shard_id in due))
         return chosen
 
-    def forget_others(self, shard_ids: Collection[int], chosen: Collection[int]) -> None:
-        """``shard_ids``: all that will need a hand-over. Those that run although they are not ``chosen`` are ended."""
+    def _cannot_be_pulled(self, snapshot: Snapshot, shard: Shard) -> bool:
+        """Whether the files are damaged, or an owner that lacks their points knows no pulls."""
+        lacking = list_lacking_owners(shard, self._context.node_id)
+        has_old_owner = any(find_report(snapshot, owner.node_id) is None for owner in lacking)
+        is_old_holder = bool(lacking) and self._context.doubt_keeper is None
+        return has_old_owner or is_old_holder or bool(self._context.find_damage(shard.id))
+
+    def forget_others(self, chosen: Collection[int]) -> None:
+        """Ends the hand-overs that run although they are not ``chosen``."""
         self.failures = {i: failure for i, failure in self.failures.items() if i in chosen}
-        self._answered_losses = {i: loss for i, loss in self._answered_losses.items() if i in shard_ids}
         for shard_id, task in self._running.items():
             if shard_id not in chosen:
                 cancel_once(task)
 
     async def give(self, shard_id: int) -> Shard | None:
         """Hands a shard over. Returns it as it was before, if its owners have all rows now. Otherwise None."""
-        found = find_live_shard(self._context.store.latest(), shard_id)
+        before = self._context.store.latest()
+        found = find_live_shard(before, shard_id)
         if found is None:
             return None
         _, shard = found
@@ -83,8 +90,7 @@ class HandOver:
             self._note_failure(shard, outcome)
             return None
         self.failures.pop(shard_id, None)
-        if shard.data_losses:
-            self._answered_losses[shard_id] = shard.data_losses[-1]
+        await self._context.threads.run(end_pulls_from_node, self._context, before, shard_id, only_serving=True)
         return shard
 
     def _note_owners(self, shard: Shard) -> None:
@@ -124,6 +130,22 @@ class HandOver:
             log.warning("handed over %s of shard %d, but cannot record that: %s", gifts, shard_id, outcome.message)
         else:
             log.warning("%s", outcome.summary)
+
+
+def end_pulls_from_node(context: JobContext, snapshot: Snapshot, shard_id: int, *, only_serving: bool = False) -> None:
+    """Tells the owners in the snapshot that they need not pull from this node. Blocks, and tries only once."""
+    shard = snapshot.shard(shard_id)
+    for owner in list_lacking_owners(shard, context.node_id):
+        if owner.serves or not only_serving:
+            end = EndPull(
+                shard_id=shard_id,
+                node_id=owner.node_id,
+                holder=context.node_id,
+                epoch=snapshot.position.epoch,
+                attempt=owner.attempt,
+                lost_at=find_last_loss(shard),
+            )
+            context.commits.try_once(end)
 
 
 def _list_counts(by_node: Mapping[int, int]) -> tuple[tuple[int, int], ...]:

@@ -10,12 +10,14 @@ from etcdmeta.commands.damage import EndDamage, ReportDamage, ReportHealingProbl
 from etcdmeta.commands.replication import Mark
 from etcdmeta.copies.cancellation import fail_if_cancelled_within
 from etcdmeta.copies.context import DamageGate, JobContext
+from etcdmeta.copies.hand_over import end_pulls_from_node
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.shard_tasks import ShardTasks
 from etcdmeta.errors import EtcdMetaError, StoreClosed
 from etcdmeta.model.damage import may_salvage, must_step_back
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.files_after_restore_rules import find_owner
+from etcdmeta.model.holders import list_lacking_owners
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.persistentmap import EMPTY_MAP, PersistentMap
 from etcdmeta.model.snapshot import Snapshot
@@ -177,7 +179,9 @@ class Healing(NodeJob):
     def _sort_damaged_shards(self, snapshot: Snapshot, damaged: Iterable[int]) -> _Work:
         salvageable, unowned = [], []
         for shard_id in sorted(damaged, reverse=True):
-            if _find_own_copy(snapshot, self._context.node_id, shard_id) is None:
+            if _is_awaited_leftover(snapshot, self._context.node_id, shard_id):
+                salvageable.append(shard_id)
+            elif _find_own_copy(snapshot, self._context.node_id, shard_id) is None:
                 if shard_id not in self._leftovers:
                     unowned.append(shard_id)
             elif self._may_salvage(snapshot, shard_id):
@@ -233,6 +237,9 @@ class Healing(NodeJob):
                 return
             # Check again, because the shards before this one may have taken a long time.
             snapshot = await self._context.threads.run(context.read_as_member)
+            if _is_awaited_leftover(snapshot, context.node_id, shard_id):
+                await self._give_what_is_intact(snapshot, shard_id)
+                return
             owner = find_owner(snapshot, context.node_id, shard_id)
             if owner is None or not self._may_salvage(snapshot, shard_id):
                 return
@@ -248,6 +255,21 @@ class Healing(NodeJob):
                 self._salvaging.discard(shard_id)
         if owner.damage_accepted:
             await context.commits.commit(EndDamage(shard_id=shard_id, node_id=context.node_id, attempt=owner.attempt))
+
+    async def _give_what_is_intact(self, snapshot: Snapshot, shard_id: int) -> None:
+        """For damaged leftover files, for which the owners wait after a loss. No pull passes the damage.
+
+        A node that can push does that instead, because it needs no space, and changes no file.
+        """
+        context = self._context
+        if context.sharing is not None:
+            await context.threads.run(end_pulls_from_node, context, snapshot, shard_id)
+            return
+        async with self._gate.salvage(shard_id):
+            await context.salvage(shard_id)
+        log.warning(
+            "removed the damaged parts of the leftover files of shard %d, so that its owners can pull", shard_id
+        )
 
     async def _forget_those_without_files(self) -> None:
         """Ends the damage of unowned shards whose files somebody has deleted, by dropping them."""
@@ -296,6 +318,11 @@ def _list_wanted(work: _Work, left_out: Collection[int]) -> dict[int, None]:
 
 def _describe_problem(error: Exception) -> str:
     return shorten_reason(error.message) if isinstance(error, EtcdMetaError) else format_reason(error)
+
+
+def _is_awaited_leftover(snapshot: Snapshot, node_id: int, shard_id: int) -> bool:
+    _, shard = find_live_shard(snapshot, shard_id) or (None, None)
+    return shard is not None and shard.owner(node_id) is None and bool(list_lacking_owners(shard, node_id))
 
 
 def _find_own_copy(snapshot: Snapshot, node_id: int, shard_id: int) -> tuple[Shard, ShardOwner] | None:

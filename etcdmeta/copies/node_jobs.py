@@ -22,9 +22,11 @@ from etcdmeta.copies.file_deletion import FileDeletion
 from etcdmeta.copies.file_inventory import FileInventory
 from etcdmeta.copies.grace_periods import GraceSaving, UnownedShards
 from etcdmeta.copies.healing import Healing
+from etcdmeta.copies.holder_pulling import HolderPulling
 from etcdmeta.copies.job import NodeJob, Urgency
 from etcdmeta.copies.lost_shards import LostShardSearch
 from etcdmeta.copies.merging import ShardMerger
+from etcdmeta.copies.pull_tries import PullTries
 from etcdmeta.copies.pulling import Pulling
 from etcdmeta.copies.size_reporting import SizeReporting
 from etcdmeta.copies.start_count import StartCount
@@ -128,7 +130,9 @@ def _make_jobs(
     reporting = None
     if context.doubt_keeper is not None:
         reporting = DoubtReporting(context, context.doubt_keeper)
-        jobs += [Pulling(context, context.doubt_keeper, reporting, at_once), reporting]
+        tries = PullTries(context, reporting)
+        jobs += [Pulling(context, context.doubt_keeper, reporting, tries, at_once), reporting]
+        jobs.append(HolderPulling(context, reporting.doubts, tries, at_once))
     jobs.append(Copier(context, requested, inventory, at_once, reporting))
     jobs.append(FileDeletion(context, inventory, unowned, saving, look_every))
     if saving is not None:

@@ -1,12 +1,18 @@
-"""`OwnShards`: which shards a node owns, without decoding all groups after each change."""
+"""Which shards a node owns, and at which it must pull after a loss, without decoding all groups after each change."""
 
 from __future__ import annotations
 
+from itertools import chain
+
 from etcdmeta.cache.stored_owners import diff_owners
+from etcdmeta.model.entities import Shard, ShardOwner
+from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.persistentmap import EMPTY_MAP, PersistentMap
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
-from etcdmeta.model.tables import Tables
-from etcdmeta.records.codec import decode_owner
+from etcdmeta.model.tables import PolicyChildRow, Tables
+from etcdmeta.records.codec import decode_owner, parse_group
+from etcdmeta.records.group_patterns import has_holders
 from etcdmeta.records.pb import records_pb2 as pb
 
 
@@ -28,6 +34,31 @@ class OwnShards:
                 if _is_incomplete(difference.after):
                     self.incomplete.add(difference.shard_id)
         self._tables = snapshot.tables
+
+
+class ShardsWithHolders:
+    """Finds the shards at which a node must still pull after a loss. It reads only the groups that have changed."""
+
+    def __init__(self, node_id: int) -> None:
+        self._node_id = node_id
+        self._groups: PersistentMap[int, PolicyChildRow] = EMPTY_MAP
+        self._found: dict[int, list[int]] = {}
+        """By the id of the group."""
+
+    def find(self, snapshot: Snapshot) -> list[tuple[Shard, ShardOwner]]:
+        """Returns each with the node's record, the newest first. Call it in a thread."""
+        groups = snapshot.tables.groups
+        for group_id in groups.keys_that_differ(self._groups):
+            self._found.pop(group_id, None)
+            if (row := groups.get(group_id)) is not None and has_holders(row[0]):
+                self._found[group_id] = [shard.id for shard in parse_group(row[0]).shards if self._has_holders(shard)]
+        self._groups = groups
+        shard_ids = sorted(chain.from_iterable(self._found.values()), reverse=True)
+        shards = (shard for _, shard in filter(None, (find_live_shard(snapshot, i) for i in shard_ids)))
+        return [(shard, owner) for shard in shards if (owner := shard.owner(self._node_id)) is not None]
+
+    def _has_holders(self, shard: pb.Shard) -> bool:
+        return any(owner.holders for owner in shard.owners if owner.node_id == self._node_id)
 
 
 def _is_incomplete(stored: pb.ShardOwner) -> bool:

@@ -1,22 +1,19 @@
-"""`Pulling`: ends the doubt about a node's copies (schemas/README.md, "Copies in doubt"). It commits nothing."""
+"""`Pulling`: ends the doubt that follows a crash (schemas/README.md, "Copies in doubt"). It commits nothing."""
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 from collections.abc import Hashable
 
-from etcdmeta.copies.cancellation import fail_if_cancelled_within
 from etcdmeta.copies.context import DoubtKeeper, JobContext
-from etcdmeta.copies.copy_failure import describe_source_failure
 from etcdmeta.copies.doubt_reports import DoubtReporting
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.pull_plans import Pull, PullPlanner
+from etcdmeta.copies.pull_tries import PullTries
 from etcdmeta.copies.shard_tasks import ShardTasks
 from etcdmeta.copies.transfer_calls import pull_shard
-from etcdmeta.errors import ConfigurationInvalid, StoreClosed
-from etcdmeta.replication.marks import shorten_reason
+from etcdmeta.errors import ConfigurationInvalid
 from etcdmeta.store.listeners import Publication
 from etcdmeta.throttle import Throttle
 
@@ -30,12 +27,15 @@ class Pulling(NodeJob):
 
     NAME = "pulling the shards in doubt"
 
-    def __init__(self, context: JobContext, keeper: DoubtKeeper, reporting: DoubtReporting, at_once: int) -> None:
+    def __init__(
+        self, context: JobContext, keeper: DoubtKeeper, reporting: DoubtReporting, tries: PullTries, at_once: int
+    ) -> None:
         super().__init__(context)
         times = context.times
         self._keeper = keeper
         self._doubts = keeper.doubts
         self._reporting = reporting
+        self._tries = tries
         self._planner = PullPlanner(context, keeper)
         self._throttle = Throttle(times.rest_per_work, longest=_LONGEST_REST_SECONDS)
         self._tasks = ShardTasks(
@@ -53,7 +53,6 @@ class Pulling(NodeJob):
         self._seen_reports: object = None
         self._had_doubts = False
         self._reported_changes = 0
-        self._failing: Pull | None = None
 
     def notice(self, publication: Publication) -> Urgency:
         reports, self._seen_reports = self._seen_reports, publication.snapshot.tables.starts
@@ -65,7 +64,7 @@ class Pulling(NodeJob):
         context = self._context
         await self._renew()
         self._log_turn()
-        self._forget_solved_problem()
+        self._tries.forget_solved_problem()
         self._throttle.begin_work()
         wanted: dict[int, Hashable] = {}
         if self._doubts:
@@ -109,40 +108,13 @@ class Pulling(NodeJob):
                 await self._try_pull(left[0])
 
     async def _try_pull(self, pull: Pull) -> None:
-        """Gives up if the pull is no longer needed, because a transfer may wait for ever for a node that is gone."""
+        """A pull that would end the doubt is optional, because the pulls from all partners can replace it."""
         context, shard_id = self._context, pull.shard_id
         before = context.store.latest()
         pulling = pull_shard(context, before, shard_id, pull.source, ends_doubt=pull.ends_doubt)
-        task = asyncio.ensure_future(fail_if_cancelled_within(pulling))
-        try:
-            while not task.done() and pull in self._planner.list_pulls(shard_id):
-                await asyncio.wait([task], timeout=context.times.check)
-            if not task.done():
-                return
-            task.result()
-        except StoreClosed:
-            raise
-        except Exception as error:  # noqa: BLE001 - the transfer may raise anything
-            self._show_failure(pull, describe_source_failure(error))
-            return
-        finally:
-            task.cancel()
-            await asyncio.wait([task])
-        log.info("node %d has pulled shard %d from node %d", context.node_id, shard_id, pull.source)
-        self._doubts.unreached -= {pull.source}
-        self._planner.note_success(pull, before)
 
-    def _show_failure(self, pull: Pull, reason: str) -> None:
-        """Shows one failing pull at a time, so that many cause one report. A pull that ends a doubt has a fallback."""
-        if pull.ends_doubt:
-            return
-        self._doubts.unreached |= {pull.source}
-        if self._failing is None:
-            self._failing = pull
-            self._doubts.problem = shorten_reason(f"shard {pull.shard_id} from n{pull.source}: {reason}")
-            log.warning("pulling will be tried again: %s", self._doubts.problem)
-            self._reporting.wake()
+        def is_needed() -> bool:
+            return pull in self._planner.list_pulls(shard_id)
 
-    def _forget_solved_problem(self) -> None:
-        if self._failing is not None and self._failing not in self._planner.list_pulls(self._failing.shard_id):
-            self._failing, self._doubts.problem = None, ""
+        if await self._tries.run(shard_id, pull.source, pulling, is_needed, is_optional=pull.ends_doubt):
+            self._planner.note_success(pull, before)

@@ -106,8 +106,9 @@ def find_obstacle(snapshot: Snapshot, shard: ShardCopies) -> str:
 
 
 def find_pulling(snapshot: Snapshot, shard: ShardCopies) -> list[int]:
-    """See `list_pulling`. It makes a model only of a shard that is reported in doubt."""
-    if all(find_reported_pulls(snapshot, shard.id, copy.node_id) is None for copy in shard.copies):
+    """See `list_pulling`. It makes a model only of a shard that is reported in doubt, or has had a loss."""
+    is_reported = any(find_reported_pulls(snapshot, shard.id, copy.node_id) is not None for copy in shard.copies)
+    if not (is_reported or shard.lost_at):
         return []
     found = snapshot.find_shard(shard.id)
     return [] if found is None else list_pulling(snapshot, found)

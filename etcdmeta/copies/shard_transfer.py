@@ -31,7 +31,8 @@ class CopySource(NamedTuple):
 class CopyJob:
     """One attempt to copy a shard to this node. Send ``ticket`` to the source, for `Gate.export`.
 
-    ``attempt`` is 0 in a pull after a crash, and in a merge after a restore. Then this node may be serving the shard.
+    ``attempt`` is 0 in a pull after a crash or a loss, and in a merge after a restore. Then this node may be serving
+    the shard, and the source may have no files of it.
     """
 
     shard: Shard
@@ -140,8 +141,8 @@ class ShardTransfer(ABC):
     async def share(self, job: ShareJob) -> ShareResult:
         """Send the owners of a shard the valid rows that this node has and they lack. Writes continue meanwhile.
 
-        This method is optional, and needs a gate. With it, the node takes part in verification, and hands over its
-        files before it deletes them. The node may no longer own the shard.
+        This method is optional, and needs a gate. With it, the node takes part in verification, and compares its
+        leftover files with the owners before it deletes them. The node may no longer own the shard.
 
         Check all of the node's rows, also if there is no other owner. Raise an exception if an owner does not answer,
         or refuses. Its text is shown to operators, so it must not contain secrets.

@@ -83,8 +83,20 @@ async def copy_shard(
 
 async def merge_shard(context: JobContext, step: MergeStep) -> None:
     """Adds the points of another node to a shard, without changing its owners. Raises whatever the transfer does."""
-    merge = partial(_add_points, context, context.store.latest(), step.shard_id, step.source, MERGE_TOKEN)
-    await CopyRoom(context).run(Claim(step.shard_id, is_new=False), merge, _no_report)
+    await _add_points_within_room(context, step.shard_id, step.source, MERGE_TOKEN)
+
+
+async def pull_from_holder(context: JobContext, shard_id: int, source: int) -> None:
+    """Like `merge_shard`, for a copy that is in doubt after a loss. It may have to fetch the whole shard."""
+    snapshot = context.store.latest()
+    knows_pulls = find_stored_report(snapshot, source) is not None
+    token = PULL_ANY_TOKEN if knows_pulls else _find_plain_token(snapshot, shard_id)
+    await _add_points_within_room(context, shard_id, source, token)
+
+
+async def _add_points_within_room(context: JobContext, shard_id: int, source: int, token: int) -> None:
+    add = partial(_add_points, context, context.store.latest(), shard_id, source, token)
+    await CopyRoom(context).run(Claim(shard_id, is_new=False), add, _no_report)
 
 
 async def pull_shard(context: JobContext, snapshot: Snapshot, shard_id: int, source: int, *, ends_doubt: bool) -> None:
@@ -94,9 +106,13 @@ async def pull_shard(context: JobContext, snapshot: Snapshot, shard_id: int, sou
     """
     token = PULL_TOKEN if ends_doubt else PULL_ANY_TOKEN
     if ends_doubt and find_stored_report(snapshot, source) is None:
-        # Its gate would wait for a pause in its writes. A plain export does not, unless it looks like a merge.
-        token = max(snapshot.shard(shard_id).last_attempt, MERGE_TOKEN + snapshot.is_held)
+        token = _find_plain_token(snapshot, shard_id)
     await _add_points(context, snapshot, shard_id, source, token, _no_report, is_pull=True)
+
+
+def _find_plain_token(snapshot: Snapshot, shard_id: int) -> int:
+    """For a gate that knows no pulls, and would wait for a pause in its writes. It must not look like a merge's."""
+    return max(snapshot.shard(shard_id).last_attempt, MERGE_TOKEN + snapshot.is_held)
 
 
 async def _add_points(

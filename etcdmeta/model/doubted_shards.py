@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from etcdmeta.model.doubts import find_doubt, is_beyond_doubt, list_reports, list_sources, must_pull_first
+from etcdmeta.model.doubts import find_doubt_after_crash, is_beyond_doubt, list_reports, list_sources, must_pull_first
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.names import list_some, name_nodes
 from etcdmeta.model.snapshot import Snapshot
@@ -24,11 +24,11 @@ def list_dependents(snapshot: Snapshot, shard: Shard, node_id: int, *, even_if_a
     """The ids of the copies in doubt that must still pull from this owner, whose copy may be the only complete one.
 
     There are none if another owner is live and beyond doubt. Nobody waits for an absent owner, so it has dependents
-    only ``even_if_absent``.
+    only ``even_if_absent``. After a loss it has none, because the copies also pull from a former owner.
     """
     dependents = []
     for owner in shard.intact_owners():
-        doubt = find_doubt(snapshot, shard, owner)
+        doubt = find_doubt_after_crash(snapshot, shard, owner)
         if doubt is not None and (node_id in doubt.sources or (even_if_absent and node_id in doubt.absent)):
             dependents.append(owner.node_id)
     others = (owner for owner in list_sources(snapshot, shard) if owner.node_id != node_id) if dependents else ()

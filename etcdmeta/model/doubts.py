@@ -1,6 +1,7 @@
 """What a copy in doubt may do (schemas/README.md, "Copies in doubt"). Gates, jobs, planners and screens all ask here.
 
-A gate passes what its own node has pulled. All others take that from the node's report, which can be seconds behind.
+After a crash, a gate passes what its own node has pulled. All others take that from the node's report, which can be
+seconds behind. After a loss, it is in the record of the owner.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from collections.abc import Container, Iterator
 from typing import NamedTuple
 
 from etcdmeta.model.entities import Shard, ShardOwner
+from etcdmeta.model.holders import list_holders
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.starts_record import DoubtReport
 from etcdmeta.model.states import NodeState
@@ -17,7 +19,7 @@ _FIRST_SCHEMA_VERSION = 2
 
 
 class Doubt(NamedTuple):
-    """The ids of the owners from which a copy in doubt must still pull.
+    """The ids of the nodes from which a copy in doubt must still pull.
 
     While there are ``sources``, it answers no read, and is no source itself. The ``absent`` ones cannot be asked now.
     """
@@ -79,7 +81,35 @@ def _can_be_asked(snapshot: Snapshot, owner: ShardOwner) -> bool:
 
 
 def find_doubt(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> Doubt | None:
-    """The doubt about a serving owner's copy, as its node has reported it."""
+    """The doubt about a serving owner's copy, whatever its cause."""
+    after_crash = find_doubt_after_crash(snapshot, shard, owner)
+    after_loss = find_doubt_after_loss(snapshot, shard, owner)
+    if after_crash is None or after_loss is None:
+        return after_crash or after_loss
+    sources = {*after_crash.sources, *after_loss.sources}
+    return Doubt(tuple(sorted(sources)), tuple(sorted({*after_crash.absent, *after_loss.absent} - sources)))
+
+
+def find_doubt_after_loss(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> Doubt | None:
+    """None also for an owner whose node knows no doubt, because it would never pull."""
+    if not (owner.holders and owner.serves) or find_report(snapshot, owner.node_id) is None:
+        return None
+    holders = list_holders(snapshot, shard, owner)
+    sources = tuple(node_id for node_id in holders if _can_give_points(snapshot, shard, node_id))
+    return Doubt(sources, tuple(node_id for node_id in holders if node_id not in sources)) if holders else None
+
+
+def _can_give_points(snapshot: Snapshot, shard: Shard, holder_id: int) -> bool:
+    """A loss often begins with a broken disk. Its node may stay live, and no read must wait for that one."""
+    capabilities = snapshot.capabilities(holder_id)
+    if not (capabilities.serves_reads and capabilities.is_reachable):
+        return False
+    owner = shard.owner(holder_id)
+    return find_report(snapshot, holder_id) is not None if owner is None else _can_be_asked(snapshot, owner)
+
+
+def find_doubt_after_crash(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> Doubt | None:
+    """As the owner's node has reported it."""
     pulled = find_reported_pulls(snapshot, shard.id, owner.node_id) if owner.serves else None
     return None if pulled is None else judge_doubt(snapshot, shard, owner.node_id, pulled)
 

@@ -215,7 +215,7 @@ class ShardOwner(FrozenModel):
     ``damage``: why the node has found its copy damaged; empty if it has not, or if the copy has healed. A damaged owner
     still `serves` only while no other one can. ``damage_accepted``: an operator has accepted the loss, and the node has
     not removed the damaged parts yet. ``healing_problem``: why its last try to remove them has failed.
-    ``faulty_source``: see `blamed_source`.
+    ``faulty_source``: see `blamed_source`. ``holders``: the nodes from which it must still pull after a `DataLoss`.
     """
 
     node_id: Id
@@ -231,6 +231,7 @@ class ShardOwner(FrozenModel):
     damage_accepted: bool = False
     faulty_source: int = 0
     healing_problem: str = ""
+    holders: tuple[Id, ...] = ()
 
     @property
     def failed_copies(self) -> int:
@@ -318,7 +319,8 @@ class Shard(FrozenModel):
 
     ``last_attempt`` is the number of the newest copy. It never decreases, so that a delayed result of an older copy can
     be recognised and refused. ``data_losses``: the latest ones, oldest first. ``drop_attempt``: the number to which the
-    last ``DROP SHARD`` has raised ``last_attempt``, 0 if there was none.
+    last ``DROP SHARD`` has raised ``last_attempt``, 0 if there was none. ``former_owners``: the nodes that were removed
+    as owners since that drop, and so may still have files.
     """
 
     id: Id
@@ -326,6 +328,7 @@ class Shard(FrozenModel):
     last_attempt: int = 0
     data_losses: tuple[DataLoss, ...] = ()
     drop_attempt: int = 0
+    former_owners: tuple[Id, ...] = ()
 
     @cached_property
     def notices(self) -> tuple[str, ...]:

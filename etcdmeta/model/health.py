@@ -28,7 +28,7 @@ from typing import NamedTuple, Protocol
 
 from etcdmeta.model.capabilities import Impairment, NodeCapabilities, derive_capabilities, impairment_of
 from etcdmeta.model.catch_up import NO_ANSWER, is_unwanted_copy
-from etcdmeta.model.doubts import Doubt, find_doubt, list_reports
+from etcdmeta.model.doubts import Doubt, find_doubt, find_report, list_reports
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import (
     CopyProgress,
@@ -532,13 +532,18 @@ class ShardStatusBuilder:
             misplaced=owner.node_id in unmatched,
             pulls_from=pulls_from,
             awaits=awaits,
-            pull_problem=self.doubt_reports[owner.node_id].problem if pulls_from else "",
+            pull_problem=self._find_pull_problem(owner.node_id) if pulls_from else "",
         )
 
     def _find_doubt(self, shard: Shard, owner: ShardOwner) -> Doubt | None:
-        if self._doubts is None or owner.node_id not in self.doubt_reports or owner.damage:
+        has_holders = bool(owner.holders) and self.availability.get(owner.node_id) in _MAY_BE_UP
+        if self._doubts is None or owner.damage or not (has_holders or owner.node_id in self.doubt_reports):
             return None
         return find_doubt(self._doubts, shard, owner)
+
+    def _find_pull_problem(self, node_id: int) -> str:
+        report = None if self._doubts is None else find_report(self._doubts, node_id)
+        return "" if report is None else report.problem
 
     def _count_missing_nodes(self, owners: Iterable[OwnerDetails], wanted: int) -> int:
         """Nodes that are down count, because they can be started. A draining node counts while it has a copy."""

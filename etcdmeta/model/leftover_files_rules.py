@@ -13,6 +13,8 @@ from typing import NamedTuple
 
 from etcdmeta.model.doubts import list_sources
 from etcdmeta.model.durations import SECOND
+from etcdmeta.model.entities import Shard
+from etcdmeta.model.holders import awaits_pull
 from etcdmeta.model.leftover_files_record import LeftoverBatch
 from etcdmeta.model.shard_index import nodes_of
 from etcdmeta.model.snapshot import Snapshot
@@ -86,6 +88,13 @@ def find_listed_leftovers(snapshot: Snapshot, node_id: int) -> dict[int, Origin]
     return {} if record is None else find_leftovers(snapshot, node_id, record.shard_ids)
 
 
+def why_files_stay(snapshot: Snapshot, shard: Shard, node_id: int) -> str:
+    """Why the node's files may have points that no other live node has intact. Empty if there is no such reason."""
+    if all(owner.node_id == node_id for owner in list_sources(snapshot, shard)):
+        return "no live owner serves an intact copy"
+    return "the owners have not pulled from them since a loss" if awaits_pull(shard, node_id) else ""
+
+
 def find_last_copies(snapshot: Snapshot, node_id: int, unlisted: Iterable[int] = ()) -> set[int]:
     """Returns the shards of which the node's files may have points that no other live node has intact.
 
@@ -94,12 +103,8 @@ def find_last_copies(snapshot: Snapshot, node_id: int, unlisted: Iterable[int] =
     record = snapshot.leftovers(node_id)
     listed = set() if record is None else record.shard_ids.difference(record.discarded)
     places = find_places(snapshot, listed.union(unlisted))
-    last = set()
-    for shard in (snapshot.shard(shard_id) for shard_id, place in places.items() if not place.is_deleted):
-        has_other_copy = any(owner.node_id != node_id for owner in list_sources(snapshot, shard))
-        if shard.data_losses or not has_other_copy:
-            last.add(shard.id)
-    return last
+    shards = (snapshot.shard(shard_id) for shard_id, place in places.items() if not place.is_deleted)
+    return {shard.id for shard in shards if why_files_stay(snapshot, shard, node_id)}
 
 
 def is_known_to_use_copying(snapshot: Snapshot, node_id: int) -> bool:

@@ -19,6 +19,11 @@ def count_owners(values: Iterable[bytes]) -> Counter[int]:
     return Counter(chain.from_iterable(NodeIdsView.FromString(value).shards.owners.node_ids[:] for value in values))
 
 
+def has_holders(value: bytes) -> bool:
+    """Whether any owner in this group must still pull after a loss."""
+    return bool(NodeIdsView.FromString(value).shards.owners.holders)
+
+
 def read_group_patterns(value: bytes) -> GroupPatterns:
     """Raises DecodeError. Only a group with an owner that is not simply active is read owner by owner."""
     group, owners = ShardIdsView.FromString(value), OwnersView.FromString(value)
@@ -37,13 +42,15 @@ def read_group_patterns(value: bytes) -> GroupPatterns:
 def _plain_pattern(encoded: bytes) -> OwnerPattern:
     """Empty unless all owners are simply active."""
     owners = NodeIdsView.Shards.FromString(encoded).owners
-    return () if owners.statuses or owners.reasons or owners.damages else tuple(owners.node_ids[:])
+    return () if owners.statuses or owners.reasons or owners.damages or owners.holders else tuple(owners.node_ids[:])
 
 
 def _pattern(shard: pb.Shard) -> OwnerPattern:
-    return tuple(
-        [(o.node_id, _peculiarity(shard, o)) if o.status or o.reason or o.damage else o.node_id for o in shard.owners]
-    )
+    return tuple([(o.node_id, _peculiarity(shard, o)) if _is_peculiar(o) else o.node_id for o in shard.owners])
+
+
+def _is_peculiar(o: pb.ShardOwner) -> bool:
+    return bool(o.status or o.reason or o.damage or o.holders)
 
 
 def _peculiarity(shard: pb.Shard, o: pb.ShardOwner) -> Hashable:
@@ -53,4 +60,4 @@ def _peculiarity(shard: pb.Shard, o: pb.ShardOwner) -> Hashable:
     missed_writes = o.HasField("catch_up_attempt") and o.catch_up_attempt == o.attempt
     failures = min(o.retries, MAX_FAILED_COPIES), o.faulty_source
     damage = o.damage, o.damage_accepted, o.healing_problem
-    return o.status, o.reason, o.source, missed_writes, o.has_served, failures, damage
+    return o.status, o.reason, o.source, missed_writes, o.has_served, failures, damage, tuple(o.holders)

@@ -103,6 +103,11 @@ class Doubts:
                 return
             self._note_change()
 
+    def note_end_of_pull(self) -> None:
+        """Wakes the reads that wait for a pull after a loss. Only the metadata has that doubt."""
+        with self._changed:
+            self._note_change()
+
     def wait_for_change(self, changes: int, timeout: float) -> None:
         """Blocks while ``self.changes`` has this value."""
         with self._changed:

@@ -16,6 +16,7 @@ from etcdmeta import clock
 from etcdmeta.errors import ConfigurationInvalid, StaleRoute, StoreClosed, TooStale, WaitTimedOut
 from etcdmeta.model.damage import DELETED_FOR_SIZE, has_other_intact_copy, may_confirm_writes
 from etcdmeta.model.entities import Shard
+from etcdmeta.model.holders import list_lacking_owners
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import find_count_without_push, find_start_count
@@ -80,7 +81,7 @@ class Gate:
     - ``"intact"``: only the gate's file was lost.
 
     After a crash, its copies are in doubt: it refuses their reads and exports until `Copying` has pulled from the other
-    owners. If no `Copying` runs for 30 s, it serves them all the same.
+    owners. If no `Copying` runs for 30 s, it serves them all the same. A copy is also in doubt after a `DataLoss`.
 
     On a full disk the gate overwrites its file in place, so exports and deletions still work. A file system that copies
     on write, such as Btrfs or ZFS, may refuse that, too. Then they raise `ConfigurationInvalid` until it has room.
@@ -598,8 +599,8 @@ def _check_owner(snapshot: Snapshot, use: _Use, ticket: Ticket) -> None:
     elif use is _Use.SALVAGE:
         if owner is not None and owner.in_write_set and not owner.damage_accepted:
             raise _stale(ticket, f"{node} still takes writes of shard {shard_id}")
-    elif _is_merge(snapshot, use, ticket):
-        return  # a merge takes whatever the node has, and makes nobody an owner
+    elif _is_merge(snapshot, use, ticket) or (found is not None and _is_pull_from_holder(found[1], use, ticket)):
+        return  # These take whatever the node has, and make nobody an owner.
     elif found is None or owner is None:
         raise _stale(ticket, f"{node} does not own shard {shard_id}")
     elif use is _Use.EXPORT and ticket.token == PULL_ANY_TOKEN and owner.has_fallen_behind and not owner.damage:
@@ -622,6 +623,10 @@ def _is_merge(snapshot: Snapshot, use: _Use, ticket: Ticket) -> bool:
 
 def _is_pull(ticket: Ticket) -> bool:
     return ticket.token in (PULL_TOKEN, PULL_ANY_TOKEN)
+
+
+def _is_pull_from_holder(shard: Shard, use: _Use, ticket: Ticket) -> bool:
+    return use is _Use.EXPORT and ticket.token == PULL_ANY_TOKEN and bool(list_lacking_owners(shard, ticket.node_id))
 
 
 def _is_source_of_copy(snapshot: Snapshot, ticket: Ticket) -> bool:

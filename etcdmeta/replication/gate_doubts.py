@@ -12,7 +12,7 @@ from etcdmeta import clock
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.doubts import ReportDoubts
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, ShardUnavailable, StoreClosed
-from etcdmeta.model.doubts import judge_doubt, list_sources
+from etcdmeta.model.doubts import Doubt, find_doubt_after_loss, judge_doubt, list_sources
 from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.doubts import Doubts
@@ -28,6 +28,8 @@ log = logging.getLogger("etcdmeta.replication")
 UNATTENDED_SECONDS = 30.0
 """How long a gate stays in doubt without `Copying`, which alone can pull."""
 _MAX_WAITING_READS = 16
+_CRASH_RULE = "after a crash, a disk may be an older image"
+_LOSS_RULE = "after a loss, other nodes may have points that this copy lacks"
 
 
 class GateDoubts:
@@ -65,17 +67,22 @@ class GateDoubts:
 
     def find_refusal(self, snapshot: Snapshot, ticket: Ticket, *, is_export: bool) -> ShardUnavailable | None:
         """Why the node must not answer a read or an export of a shard that it owns. Does not block."""
-        is_waived = self._waived_until is not None and not self._waived_until.is_set()
-        if not self.doubts or is_waived or ticket.token == PULL_ANY_TOKEN:
+        if ticket.token == PULL_ANY_TOKEN:
             return None
         shard_id = ticket.shard_id
         shard = snapshot.shard(shard_id)
+        owner = shard.owner(self._node_id)
+        doubt = None if owner is None else find_doubt_after_loss(snapshot, shard, owner)
+        if doubt is not None and self._must_pull_first(ticket, doubt, is_export=is_export):
+            return self._refuse(shard_id, f"until it has pulled from {name_nodes(doubt.sources)}", _LOSS_RULE)
+        if not self.doubts or (self._waived_until is not None and not self._waived_until.is_set()):
+            return None
         if (copy := self.doubts.find(snapshot, snapshot.group_of_shard(shard_id), shard)) is None:
             return None
         if ticket.token == PULL_TOKEN:
             return self._refuse(shard_id, "so it ends the doubt of no other")
         doubt = judge_doubt(snapshot, shard, self._node_id, copy.pulled)
-        if doubt is not None and doubt.sources and (is_export or not self._is_cut_off(ticket, doubt.sources)):
+        if doubt is not None and self._must_pull_first(ticket, doubt, is_export=is_export):
             return self._refuse(shard_id, f"until it has pulled from {name_nodes(doubt.sources)}")
         reported_at = self.doubts.reported_at
         if doubt is not None and is_export and (reported_at is None or ticket.revision < reported_at):
@@ -95,6 +102,9 @@ class GateDoubts:
             self.doubts.wait_for_change(changes, until - clock.monotonic())
         finally:
             self._waiting_reads.release()
+
+    def _must_pull_first(self, ticket: Ticket, doubt: Doubt, *, is_export: bool) -> bool:
+        return bool(doubt.sources) and (is_export or not self._is_cut_off(ticket, doubt.sources))
 
     def _is_cut_off(self, ticket: Ticket, sources: Collection[int]) -> bool:
         """Whether a read from the cache must take partners that give nothing for down, because only etcd could say."""
@@ -132,11 +142,11 @@ class GateDoubts:
         with suppress(OSError):
             self._notes.remove(shard_id)
 
-    def _refuse(self, shard_id: int, detail: str) -> ShardUnavailable:
+    def _refuse(self, shard_id: int, detail: str, rule: str = _CRASH_RULE) -> ShardUnavailable:
         return ShardUnavailable(
             f"the copy of shard {shard_id} on node {self._node_id} is in doubt, {detail}",
             value=shard_id,
-            rule="after a crash, a disk may be an older image",
+            rule=rule,
             remedy=f"try again, or use another owner; see `etcdmeta shard explain {shard_id}`",
         )
 

@@ -235,7 +235,7 @@ def _find_choices(
     for owner in owners:
         facts = facts_of(owner.node_id)
         rank = facts.rank._replace(is_damaged=True) if owner.damage else facts.rank
-        if facts.doubts is not None and must_pull_first(snapshot, shard, owner):
+        if (facts.doubts is not None or owner.holders) and must_pull_first(snapshot, shard, owner):
             rank = rank._replace(order=ReadOrder.LAST)  # Its report may be behind, so it is still worth a try.
         returns = (facts_of(other.node_id).return_revision for other in shard.owners if other is not owner)
         demanded_revision = max(facts.demanded_revision, *returns, 0)

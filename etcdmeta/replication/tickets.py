@@ -25,7 +25,7 @@ MERGE_TOKEN = 0
 PULL_TOKEN = 2**63 - 1
 """In the ticket of an export for a copy in doubt. The gate refuses it unless its own copy is beyond doubt."""
 PULL_ANY_TOKEN = 2**63 - 2
-"""The same for any undamaged copy that has served. Both tokens are above those of all writes."""
+"""The same for any undamaged copy that has served, and for a holder. Both tokens are above those of all writes."""
 NO_REVISION = 0
 """In the ticket of a read from a cache that has lost etcd. Such a read may be incomplete, and waits for no metadata."""
 

@@ -73,6 +73,7 @@ owners = st.builds(
     damage_accepted=st.booleans(),
     faulty_source=ids,
     healing_problem=words | st.just(""),
+    holders=st.lists(ids, max_size=2).map(tuple),
 )
 findings = st.lists(
     st.builds(
@@ -86,6 +87,7 @@ shards = st.builds(
     owners=st.lists(owners, max_size=4, unique_by=lambda owner: owner.node_id).map(tuple),
     last_attempt=ids,
     drop_attempt=ids,
+    former_owners=st.lists(ids, max_size=2).map(tuple),
 )
 groups = st.builds(
     ShardGroup,

@@ -466,18 +466,20 @@ class ShardGroup(_message.Message):
     def __init__(self, id: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., deleted_at: _Optional[int] = ..., truncated_at: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., exceeded_max_size: _Optional[int] = ...) -> None: ...
 
 class Shard(_message.Message):
-    __slots__ = ("id", "owners", "last_attempt", "data_losses", "drop_attempt")
+    __slots__ = ("id", "owners", "last_attempt", "data_losses", "drop_attempt", "former_owners")
     ID_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]
     LAST_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     DATA_LOSSES_FIELD_NUMBER: _ClassVar[int]
     DROP_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    FORMER_OWNERS_FIELD_NUMBER: _ClassVar[int]
     id: int
     owners: _containers.RepeatedCompositeFieldContainer[ShardOwner]
     last_attempt: int
     data_losses: _containers.RepeatedCompositeFieldContainer[DataLoss]
     drop_attempt: int
-    def __init__(self, id: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[ShardOwner, _Mapping]]] = ..., last_attempt: _Optional[int] = ..., data_losses: _Optional[_Iterable[_Union[DataLoss, _Mapping]]] = ..., drop_attempt: _Optional[int] = ...) -> None: ...
+    former_owners: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, id: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[ShardOwner, _Mapping]]] = ..., last_attempt: _Optional[int] = ..., data_losses: _Optional[_Iterable[_Union[DataLoss, _Mapping]]] = ..., drop_attempt: _Optional[int] = ..., former_owners: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class DataLoss(_message.Message):
     __slots__ = ("time", "node_id", "cause")
@@ -490,7 +492,7 @@ class DataLoss(_message.Message):
     def __init__(self, time: _Optional[int] = ..., node_id: _Optional[int] = ..., cause: _Optional[str] = ...) -> None: ...
 
 class ShardOwner(_message.Message):
-    __slots__ = ("node_id", "status", "source", "attempt", "since", "reason", "catch_up_attempt", "has_served", "retries", "damage", "damage_accepted", "faulty_source", "healing_problem")
+    __slots__ = ("node_id", "status", "source", "attempt", "since", "reason", "catch_up_attempt", "has_served", "retries", "damage", "damage_accepted", "faulty_source", "healing_problem", "holders")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
@@ -504,6 +506,7 @@ class ShardOwner(_message.Message):
     DAMAGE_ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     FAULTY_SOURCE_FIELD_NUMBER: _ClassVar[int]
     HEALING_PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    HOLDERS_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     status: str
     source: int
@@ -517,7 +520,8 @@ class ShardOwner(_message.Message):
     damage_accepted: bool
     faulty_source: int
     healing_problem: str
-    def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., source: _Optional[int] = ..., attempt: _Optional[int] = ..., since: _Optional[int] = ..., reason: _Optional[str] = ..., catch_up_attempt: _Optional[int] = ..., has_served: _Optional[bool] = ..., retries: _Optional[int] = ..., damage: _Optional[str] = ..., damage_accepted: _Optional[bool] = ..., faulty_source: _Optional[int] = ..., healing_problem: _Optional[str] = ...) -> None: ...
+    holders: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., source: _Optional[int] = ..., attempt: _Optional[int] = ..., since: _Optional[int] = ..., reason: _Optional[str] = ..., catch_up_attempt: _Optional[int] = ..., has_served: _Optional[bool] = ..., retries: _Optional[int] = ..., damage: _Optional[str] = ..., damage_accepted: _Optional[bool] = ..., faulty_source: _Optional[int] = ..., healing_problem: _Optional[str] = ..., holders: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ContinuousQuery(_message.Message):
     __slots__ = ("name", "query", "place")

@@ -9,16 +9,18 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class OwnersView(_message.Message):
     __slots__ = ("shards",)
     class Owner(_message.Message):
-        __slots__ = ("node_id", "status", "reason", "damage")
+        __slots__ = ("node_id", "status", "reason", "damage", "holders")
         NODE_ID_FIELD_NUMBER: _ClassVar[int]
         STATUS_FIELD_NUMBER: _ClassVar[int]
         REASON_FIELD_NUMBER: _ClassVar[int]
         DAMAGE_FIELD_NUMBER: _ClassVar[int]
+        HOLDERS_FIELD_NUMBER: _ClassVar[int]
         node_id: int
         status: str
         reason: str
         damage: str
-        def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., reason: _Optional[str] = ..., damage: _Optional[str] = ...) -> None: ...
+        holders: _containers.RepeatedScalarFieldContainer[int]
+        def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., reason: _Optional[str] = ..., damage: _Optional[str] = ..., holders: _Optional[_Iterable[int]] = ...) -> None: ...
     class Shard(_message.Message):
         __slots__ = ("owners",)
         OWNERS_FIELD_NUMBER: _ClassVar[int]
@@ -54,16 +56,18 @@ class ShardIdsView(_message.Message):
 class NodeIdsView(_message.Message):
     __slots__ = ("shards",)
     class Owners(_message.Message):
-        __slots__ = ("node_ids", "statuses", "reasons", "damages")
+        __slots__ = ("node_ids", "statuses", "reasons", "damages", "holders")
         NODE_IDS_FIELD_NUMBER: _ClassVar[int]
         STATUSES_FIELD_NUMBER: _ClassVar[int]
         REASONS_FIELD_NUMBER: _ClassVar[int]
         DAMAGES_FIELD_NUMBER: _ClassVar[int]
+        HOLDERS_FIELD_NUMBER: _ClassVar[int]
         node_ids: _containers.RepeatedScalarFieldContainer[int]
         statuses: _containers.RepeatedScalarFieldContainer[bytes]
         reasons: _containers.RepeatedScalarFieldContainer[bytes]
         damages: _containers.RepeatedScalarFieldContainer[bytes]
-        def __init__(self, node_ids: _Optional[_Iterable[int]] = ..., statuses: _Optional[_Iterable[bytes]] = ..., reasons: _Optional[_Iterable[bytes]] = ..., damages: _Optional[_Iterable[bytes]] = ...) -> None: ...
+        holders: _containers.RepeatedScalarFieldContainer[int]
+        def __init__(self, node_ids: _Optional[_Iterable[int]] = ..., statuses: _Optional[_Iterable[bytes]] = ..., reasons: _Optional[_Iterable[bytes]] = ..., damages: _Optional[_Iterable[bytes]] = ..., holders: _Optional[_Iterable[int]] = ...) -> None: ...
     class Shards(_message.Message):
         __slots__ = ("owners",)
         OWNERS_FIELD_NUMBER: _ClassVar[int]

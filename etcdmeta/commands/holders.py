@@ -1,0 +1,88 @@
+"""The commands for the pulls that follow a loss (schemas/README.md, "After a loss")."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, unchanged
+from etcdmeta.commands.hold import require_epoch
+from etcdmeta.commands.node import get_unremoved_node
+from etcdmeta.commands.shard import ShardEdit, check_attempt
+from etcdmeta.errors import Refused
+from etcdmeta.model.holders import find_last_loss, is_unknown_holder
+
+
+class EndPull(Command):
+    """Records that an owner need not pull from the node ``holder`` any more.
+
+    The owner sends this after its pull. The holder sends it if it has pushed its rows, or if nobody should wait for its
+    files. ``epoch``, ``attempt`` and ``lost_at``, the time of the latest `DataLoss`, are from before that work.
+
+    Compares: ``mod(group)``.
+    Writes: ``group``.
+    Result: ``shard_id``, ``node_id``, ``attempt``.
+    Errors: `ShardNotFound`, `OwnerNotFound`, `StaleAttempt`, `Refused` (there was another loss, or a restore),
+    `TransitionRefused` (the group is deleted).
+    """
+
+    NAME: ClassVar[str] = "end pull"
+
+    shard_id: int
+    node_id: int
+    holder: int
+    epoch: int
+    attempt: int
+    lost_at: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        require_epoch(context.snapshot, self.epoch)
+        edit = ShardEdit(context, self.shard_id)
+        owner = edit.owner(self.node_id)
+        check_attempt(edit, owner, self.attempt)
+        if self.lost_at != find_last_loss(context.snapshot.shard(self.shard_id)):
+            raise Refused(
+                f"shard {self.shard_id} has had another loss in the meantime",
+                value=self.lost_at,
+                rule="a pull counts only if it has begun after the latest loss",
+                remedy="nothing needs to be done: the node pulls again",
+            )
+        summary = f"node {self.node_id} no longer awaits the points of shard {self.shard_id} on node {self.holder}"
+        if self.holder not in owner.holders:
+            return edit.unchanged(summary, owner)
+        edit.put_owner(self.node_id, holders=tuple(node_id for node_id in owner.holders if node_id != self.holder))
+        edit.builder.involve_nodes([self.holder])
+        return edit.build(summary, owner)
+
+
+class AddHolder(Command):
+    """Makes the owners pull from a node whose leftover files a loss has overlooked. Otherwise nothing changes.
+
+    That happens if 0.7.0 has removed the owner, or if the files have returned under another node's id.
+
+    Compares: ``mod(group)``.
+    Writes: ``group``.
+    Result: ``shard_id``, ``node_id``.
+    Errors: `ShardNotFound`, `NodeNotFound`, `Refused` (there was a restore), `TransitionRefused` (the group is
+    deleted).
+    """
+
+    NAME: ClassVar[str] = "add holder"
+
+    shard_id: int
+    node_id: int
+    epoch: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        require_epoch(context.snapshot, self.epoch)
+        node = get_unremoved_node(context.snapshot, self.node_id)
+        edit = ShardEdit(context, self.shard_id)
+        summary = f"node {node.id} has files of shard {self.shard_id}, from which its owners pull after the loss"
+        result = {"shard_id": self.shard_id, "node_id": node.id}
+        if not is_unknown_holder(context.snapshot.shard(self.shard_id), node.id):
+            return unchanged(summary, result)
+        edit.add_former_owner(node.id)
+        for owner in edit.shard.owners:
+            owner.holders[:] = sorted({*owner.holders, node.id})
+        edit.require_group_unchanged()
+        edit.write_group()
+        return edit.builder.build(summary, result)

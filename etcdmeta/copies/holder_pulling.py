@@ -1,0 +1,101 @@
+"""`HolderPulling`: ends the doubt that follows a loss (schemas/README.md, "After a loss")."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from functools import partial
+
+from etcdmeta.commands.holders import EndPull
+from etcdmeta.copies.context import JobContext
+from etcdmeta.copies.job import NodeJob, Sleep, Urgency
+from etcdmeta.copies.own_shards import ShardsWithHolders
+from etcdmeta.copies.pull_tries import PullTries
+from etcdmeta.copies.shard_tasks import ShardTasks
+from etcdmeta.copies.transfer_calls import pull_from_holder
+from etcdmeta.model.doubts import find_doubt_after_loss
+from etcdmeta.model.holders import find_last_loss, list_holders
+from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.replication.doubts import Doubts
+from etcdmeta.store.listeners import Publication
+from etcdmeta.throttle import Throttle
+
+
+class HolderPulling(NodeJob):
+    """Pulls from the holders that the node's records name, ``at_once`` shards at a time, and commits each success."""
+
+    NAME = "pulling after a loss"
+
+    def __init__(self, context: JobContext, doubts: Doubts, tries: PullTries, at_once: int) -> None:
+        super().__init__(context)
+        times = context.times
+        self._doubts = doubts
+        self._tries = tries
+        self._shards = ShardsWithHolders(context.node_id)
+        self._throttle = Throttle(times.rest_per_work, longest=times.check)
+        self._tasks = ShardTasks(
+            "the pull",
+            self._pull_shard,
+            self.wake,
+            context,
+            first_pause=times.first_retry,
+            longest_pause=times.longest_commit_pause,
+            at_once=at_once,
+            stall=times.stall,
+        )
+        self._seen_groups: object = None
+        self._has_holders = False
+
+    def notice(self, publication: Publication) -> Urgency:
+        groups, self._seen_groups = self._seen_groups, publication.snapshot.tables.groups
+        return Urgency.USUAL if self._has_holders or groups is not self._seen_groups else Urgency.NONE
+
+    async def step(self) -> Sleep:
+        self._throttle.begin_work()
+        wanted = await self._context.threads.run(self._plan)
+        next_retry = await self._tasks.want(wanted)
+        self._tries.forget_solved_problem()
+        return Sleep(next_retry, rest=self._throttle.end_work())
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    def _plan(self) -> dict[int, Hashable]:
+        self._has_holders = True  # Until that is known, all news must lead to another step.
+        snapshot = self._context.store.latest()
+        shard_ids = [shard.id for shard, owner in self._shards.find(snapshot) if list_holders(snapshot, shard, owner)]
+        self._has_holders = bool(shard_ids)
+        return {shard_id: pulls for shard_id in shard_ids if (pulls := self._list_pulls(snapshot, shard_id))}
+
+    def _list_pulls(self, snapshot: Snapshot, shard_id: int) -> tuple[EndPull, ...]:
+        """The pulls that are possible now, each as the command that follows it."""
+        node_id, found = self._context.node_id, find_live_shard(snapshot, shard_id)
+        if found is None or snapshot.has_unaccepted_restore:
+            return ()
+        _, shard = found
+        owner = shard.owner(node_id)
+        if owner is None or owner.damage or (doubt := find_doubt_after_loss(snapshot, shard, owner)) is None:
+            return ()
+        epoch, lost_at = snapshot.position.epoch, find_last_loss(shard)
+        return tuple(
+            EndPull(
+                shard_id=shard_id, node_id=node_id, holder=holder, epoch=epoch, attempt=owner.attempt, lost_at=lost_at
+            )
+            for holder in doubt.sources
+        )
+
+    def _is_needed(self, pull: EndPull) -> bool:
+        return pull in self._list_pulls(self._context.store.latest(), pull.shard_id)
+
+    async def _pull_shard(self, shard_id: int) -> None:
+        """Tries each pull once. The commit does not reserve the shard, because it can wait for etcd."""
+        context = self._context
+        for pull in self._list_pulls(context.store.latest(), shard_id):
+            with context.reservations.hold(shard_id) as is_reserved:
+                if not is_reserved or context.find_damage(shard_id):
+                    return
+                pulling = pull_from_holder(context, shard_id, pull.holder)
+                has_pulled = await self._tries.run(shard_id, pull.holder, pulling, partial(self._is_needed, pull))
+            if has_pulled:
+                await context.commits.commit(pull)
+                self._doubts.note_end_of_pull()

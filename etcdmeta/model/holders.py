@@ -1,0 +1,40 @@
+"""Which nodes may have points that the owners of a shard lack after a loss (schemas/README.md, "After a loss")."""
+
+from __future__ import annotations
+
+from etcdmeta.model.entities import Shard, ShardOwner
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import NodeState
+
+
+def find_last_loss(shard: Shard) -> int:
+    """The time of the shard's latest `DataLoss`, which identifies it. 0 if there was none."""
+    return shard.data_losses[-1].time if shard.data_losses else 0
+
+
+def list_holders(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> list[int]:
+    """The ids of the nodes from which the owner must still pull, unless an operator has given up their files."""
+    return [node_id for node_id in owner.holders if not _is_given_up(snapshot, shard, node_id)]
+
+
+def _is_given_up(snapshot: Snapshot, shard: Shard, node_id: int) -> bool:
+    node = snapshot.find_node(node_id)
+    if node is None or node.state == NodeState.REMOVED:
+        return True
+    leftovers = snapshot.leftovers(node_id)
+    return leftovers is not None and shard.id in leftovers.discarded
+
+
+def list_lacking_owners(shard: Shard, holder_id: int) -> list[ShardOwner]:
+    """The owners that must still pull from this node. A failed owner need not, because it copies from another one."""
+    return [owner for owner in shard.owners if holder_id in owner.holders and owner.in_write_set]
+
+
+def is_unknown_holder(shard: Shard, node_id: int) -> bool:
+    """For a node that has files of the shard: whether a loss may have overlooked them, because nothing names it."""
+    return bool(shard.data_losses) and node_id not in shard.former_owners and shard.owner(node_id) is None
+
+
+def awaits_pull(shard: Shard, node_id: int) -> bool:
+    """For a node that has files of the shard: whether they may have points that its owners have lost."""
+    return bool(list_lacking_owners(shard, node_id)) or is_unknown_holder(shard, node_id)
