@@ -9,7 +9,7 @@ from etcdmeta.commands.hold import require_epoch
 from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.commands.shard import ShardEdit, check_attempt
 from etcdmeta.errors import Refused
-from etcdmeta.model.holders import find_last_loss, is_unknown_holder
+from etcdmeta.model.holders import DAMAGED_LEFTOVERS, find_last_loss, has_salvaged_leftovers, is_unknown_holder
 
 
 class EndPull(Command):
@@ -83,6 +83,34 @@ class AddHolder(Command):
         edit.add_former_owner(node.id)
         for owner in edit.shard.owners:
             owner.holders[:] = sorted({*owner.holders, node.id})
+        edit.require_group_unchanged()
+        edit.write_group()
+        return edit.builder.build(summary, result)
+
+
+class ReportDamagedLeftovers(Command):
+    """Records as a `DataLoss` that a holder is about to salvage its leftover files. They stay until they are discarded.
+
+    Compares: ``mod(group)``.
+    Writes: ``group``.
+    Result: ``shard_id``, ``node_id``.
+    Errors: `ShardNotFound`, `NodeNotFound`, `TransitionRefused` (the group is deleted).
+    """
+
+    NAME: ClassVar[str] = "report damaged leftovers"
+    KEPT_IN_LEDGER: ClassVar[bool] = True
+
+    shard_id: int
+    node_id: int
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        node = get_unremoved_node(context.snapshot, self.node_id)
+        edit = ShardEdit(context, self.shard_id)
+        summary = f"the leftover files of shard {self.shard_id} on node {node.id} are damaged, and will be salvaged"
+        result = {"shard_id": self.shard_id, "node_id": node.id}
+        if has_salvaged_leftovers(context.snapshot.shard(self.shard_id), node.id):
+            return unchanged(summary, result)
+        edit.add_data_loss(node.id, DAMAGED_LEFTOVERS)
         edit.require_group_unchanged()
         edit.write_group()
         return edit.builder.build(summary, result)

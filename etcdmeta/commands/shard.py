@@ -745,10 +745,13 @@ class ShardEdit:
         for owner in self.shard.owners:
             if owner.node_id == node_id or (owner.status == OwnerStatus.COPYING and owner.source == node_id):
                 owner.holders[:] = sorted(holders - {node_id, owner.node_id})
-        self.shard.data_losses.add(time=self.context.now, node_id=node_id, cause=cause)
-        del self.shard.data_losses[:-MAX_DATA_LOSSES]
+        self.add_data_loss(node_id, cause)
         notice = f"shard {self.shard.id} may lack points: node {node_id} {cause}"
         self.notices.append(f"{notice}; {advice}" if advice else notice)
+
+    def add_data_loss(self, node_id: int, cause: str) -> None:
+        self.shard.data_losses.add(time=self.context.now, node_id=node_id, cause=cause)
+        del self.shard.data_losses[:-MAX_DATA_LOSSES]
 
     def remove_owner(self, node_id: int) -> None:
         while (index := self._index_of(node_id)) is not None:

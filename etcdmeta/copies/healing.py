@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from etcdmeta.commands.damage import EndDamage, ReportDamage, ReportHealingProblem
+from etcdmeta.commands.holders import ReportDamagedLeftovers
 from etcdmeta.commands.replication import Mark
 from etcdmeta.copies.cancellation import fail_if_cancelled_within
 from etcdmeta.copies.context import DamageGate, JobContext
@@ -265,6 +266,8 @@ class Healing(NodeJob):
         if context.sharing is not None:
             await context.threads.run(end_pulls_from_node, context, snapshot, shard_id)
             return
+        report = ReportDamagedLeftovers(shard_id=shard_id, node_id=context.node_id)
+        await context.threads.run(context.commits.execute, report)
         async with self._gate.salvage(shard_id):
             await context.salvage(shard_id)
         log.warning(

@@ -303,7 +303,7 @@ def find_min_copies(owners: Iterable[ShardOwner], replicas: int) -> int:
 
 
 class DataLoss(FrozenModel):
-    """An owner began to serve a shard without a copy that was known to be complete.
+    """An owner began to serve a shard without a copy that was known to be complete, or could not get all of one.
 
     Points that were written before ``time`` may be missing, also in later copies. ``cause`` continues a sentence about
     the node: "became the owner without a copy".

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from etcdmeta.model.doubts import list_sources
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import Shard
-from etcdmeta.model.holders import awaits_pull
+from etcdmeta.model.holders import awaits_pull, has_salvaged_leftovers
 from etcdmeta.model.leftover_files_record import LeftoverBatch
 from etcdmeta.model.shard_index import nodes_of
 from etcdmeta.model.snapshot import Snapshot
@@ -92,7 +92,9 @@ def why_files_stay(snapshot: Snapshot, shard: Shard, node_id: int) -> str:
     """Why the node's files may have points that no other live node has intact. Empty if there is no such reason."""
     if all(owner.node_id == node_id for owner in list_sources(snapshot, shard)):
         return "no live owner serves an intact copy"
-    return "the owners have not pulled from them since a loss" if awaits_pull(shard, node_id) else ""
+    if awaits_pull(shard, node_id):
+        return "the owners have not pulled from them since a loss"
+    return "they were damaged, so the owners may lack some points" if has_salvaged_leftovers(shard, node_id) else ""
 
 
 def find_last_copies(snapshot: Snapshot, node_id: int, unlisted: Iterable[int] = ()) -> set[int]:

@@ -52,7 +52,7 @@ COMMANDS: Final[Mapping[str, type[Command]]] = {
 """The commands that agents accept, by name. The ledger uses the same names."""
 
 TIME_FIELDS: Final = frozenset(
-    {"as_of", "at", "asked_since", "deleted_before", "now", "since", "until", "written_since"}
+    {"as_of", "at", "asked_since", "deleted_before", "lost_at", "now", "since", "until", "written_since"}
 )
 """Integer fields that are times, in nanoseconds since 1970. All other integer fields are counts or ids."""
 

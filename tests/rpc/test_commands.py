@@ -94,7 +94,7 @@ NUMBERS = {
     "plan_id", "policies", "records", "replacement", "replicas", "request", "revision", "seen", "sent_rows", "shard_id",
     "shard_size", "shards_per_group", "source", "starts", "target", "total", "undoes", "users", "version",
     "max_size", "withheld_rows", "asked_revision", "answered_revision", "start_id", "stopped_id",
-    "series", "shards", "values", "sent_tombstones", "times", "database_id",
+    "series", "shards", "values", "sent_tombstones", "times", "database_id", "holder",
 }  # fmt: skip
 
 

@@ -34,6 +34,7 @@ from etcdmeta.commands.group_maintenance import (
     UntruncateShardGroups,
 )
 from etcdmeta.commands.hold import HoldCluster, ReleaseCluster, ReleaseFiles, ReportFiles, ReportMerge, RequestMerge
+from etcdmeta.commands.holders import AddHolder, EndPull, ReportDamagedLeftovers
 from etcdmeta.commands.imports import AbortImport
 from etcdmeta.commands.job import PauseJob, ResumeJob
 from etcdmeta.commands.join import JoinNode
@@ -307,6 +308,9 @@ def _give_up_damage(degraded: int, last: int) -> tuple[Command, ...]:
         AcceptDamage(shard_id=degraded, node_id=last),
         ReportHealingProblem(shard_id=degraded, node_id=last, problem="no room"),
         EndDamage(shard_id=degraded, node_id=last, attempt=0),
+        AddHolder(shard_id=degraded, node_id=IDLE_NODE, epoch=1),
+        EndPull(shard_id=degraded, node_id=last, holder=IDLE_NODE, epoch=1, attempt=0, lost_at=NOW),
+        ReportDamagedLeftovers(shard_id=degraded, node_id=IDLE_NODE),
     )
 
 

@@ -87,15 +87,21 @@ def fill_newest_cluster(store):
     _write_directly(store)
 
 
+def _find_other_node(store, shard):
+    return next(node.id for node in store.snapshot().nodes() if node.takes_shards and not shard.owner(node.id))
+
+
 def _damage_shards(store):
     store.create_database("damaged", replicas=2, group_duration="1d")
     marked, retried, lost = (store.create_shard_group("damaged", "autogen", NOW + n * DAY).shards[0] for n in range(3))
     silent, other = (owner.node_id for owner in marked.owners)
     store.execute(MarkMissedWrites(node_id=silent, marks=((marked.id, 0, other),), reason="silent"))
-    target = next(node.id for node in store.snapshot().nodes() if node.takes_shards and not retried.owner(node.id))
+    target = _find_other_node(store, retried)
     store.begin_copy(retried.id, retried.owners[0].node_id, target)
     store.execute(FailOwner(shard_id=retried.id, node_id=target, reason="disk full", attempt=1, by_source=True))
     store.begin_copy(retried.id, retried.owners[0].node_id, target)
+    store.begin_copy(lost.id, lost.owners[0].node_id, former := _find_other_node(store, lost))
+    store.cancel_copy(lost.id, former)
     for owner in lost.owners:
         store.fail_owner(lost.id, owner.node_id, "disk lost", force=True)
     store.set_owner_status(lost.id, lost.owners[0].node_id, "active", reason="nothing else is left", force=True)
