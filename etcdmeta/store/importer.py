@@ -483,7 +483,9 @@ class _ImportedRecords:
             shard.id = self._shards.get(shard.id, shard.id)
             if not shard.owners and NO_OWNER in self._nodes:
                 shard.owners.add(node_id=NO_OWNER)
+            del shard.former_owners[:]  # A node that has such files tells the new cluster itself.
             for owner in shard.owners:
+                del owner.holders[:]
                 owner.node_id = self._nodes[owner.node_id]
                 if owner.source:
                     owner.source = self._nodes.get(owner.source, 0)

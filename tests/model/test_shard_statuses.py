@@ -44,6 +44,7 @@ VARIANTS = {
     "damage_accepted": [False, True],
     "faulty_source": [0, 1],
     "healing_problem": ["", "no room"],
+    "holders": [(), (), (2,)],
 }
 """Values for each field of an owner. The last one differs from the first."""
 PAST = {"attempt", "since"}

@@ -9,6 +9,7 @@ import pytest
 
 from etcdmeta import errors
 from etcdmeta.model.start_counts import find_start_count
+from etcdmeta.report.leftover_notices import find_stuck_files
 from tests.rigs.waiting import wait_until
 from tests.shard_server.engine import GARBAGE, FileEngine
 from tests.shard_server.rig import expect_refusal, fail, query, stored, write
@@ -167,6 +168,29 @@ def test_a_corrupt_last_copy_is_salvaged_only_with_consent_and_also_after_a_rest
     assert query(server, last_copy) == b"new"
     rig.store.drop_database(last_copy.database)
     wait_until(lambda: not list(server.storage.folder.glob(f"{last_copy.id}.*")))
+
+
+@pytest.mark.long
+def test_a_former_owner_keeps_the_last_intact_copy_and_the_repair_brings_it_back(rig):
+    servers = rig.start_servers(2, grace=3600)
+    shard = rig.create_shard(replicas=1)
+    (former,) = shard.owners
+    (owner,) = set(servers) - {former}
+    write(former, shard, *ENTRIES)
+    rig.store.begin_copy(shard.id, former.node_id, owner.node_id)
+    shard.wait_until_all_serve()
+    rig.store.remove_owner(shard.id, former.node_id)
+    owner.storage.file(shard.id).unlink()
+    with pytest.raises(errors.ShardUnavailable):
+        query(owner, shard)
+    wait_for_damage(rig, shard, owner)
+
+    former = rig.restart(former, grace=0)
+    rig.wait_for(lambda now: find_stuck_files(now, former.node_id))
+    assert stored(former, shard) == ENTRIES
+    rig.do(f"shard repair {shard.id} --yes")
+    assert query(owner, shard) == b"".join(ENTRIES)
+    wait_until(lambda: stored(former, shard) is None)
 
 
 @pytest.mark.long
