@@ -47,7 +47,8 @@ def find_changed_shards(change):
 
 def _describe_owner(owner):
     problem = owner.damage or owner.reason
-    return f"n{owner.node_id} {owner.status}" + (f" ({problem})" if problem else "")
+    holders = "".join(f" <n{node_id}" for node_id in owner.holders)
+    return f"n{owner.node_id} {owner.status}{holders}" + (f" ({problem})" if problem else "")
 
 
 def select_story(lines, finding):

@@ -114,6 +114,8 @@ def _find_objection(known, use, ticket):
     if use is _Use.SALVAGE:
         return "the owner is not marked" if owner in list_write_set(shard) and not owner.damage_accepted else ""
     may_be_pulled = ticket.token == PULL_ANY_TOKEN and owner and owner.has_fallen_behind and not owner.damage
+    is_holder = any(ticket.node_id in each.holders for each in list_write_set(shard))
+    may_be_pulled = may_be_pulled or (ticket.token == PULL_ANY_TOKEN and is_holder)
     if not may_be_pulled and owner not in (list_write_set(shard) if use is _Use.WRITE else shard.serving_owners()):
         return "the owner's status forbids that"
     if use is _Use.WRITE and ticket.token < shard.last_attempt:

@@ -119,13 +119,14 @@ class OwnerChecks:
         copy, source = node.copy(job.shard.id), self._cluster.nodes[job.source.node_id].copy(job.shard.id)
         # A later try of the same attempt skips what this process has compared already.
         now = scheduler.now, source.list_live_rows()
-        began, rows = now if job._is_pull else self._first_tries.setdefault((transfer, job.shard.id, job.attempt), now)
+        is_pull = not job.attempt
+        began, rows = now if is_pull else self._first_tries.setdefault((transfer, job.shard.id, job.attempt), now)
         copy.is_fetching = True
         yield
         copy.is_fetching = False
         if copy.is_known_damaged:
             return
-        if not job._is_pull:
+        if not is_pull:
             self._complete_copies.add((copy, job.attempt))
         require(source.export_token >= job.attempt, f"{copy} was copied outside of an export")
         if self._cluster.was_disturbed(copy.shard_id, began):
@@ -134,8 +135,8 @@ class OwnerChecks:
         tombstones = self._tombstones_at_last_page[copy, job.attempt]
         require(tombstones.issubset(copy.tombstones), f"a copy ends although {copy} lacks a tombstone of its source")
         owner = job.shard.owner(node.id)
-        is_returning = job._is_pull or (owner.is_catching_up and owner.has_served)
-        trusts_digests = job._is_pull or (is_returning and not owner.damage)
+        is_returning = is_pull or (owner.is_catching_up and owner.has_served)
+        trusts_digests = job._is_pull if is_pull else is_returning and not owner.damage
         is_injured = any(copy.shard_id in each.node.injured_shards for each in (copy, source))
         is_doubtful = any(copy.shard_id in each.node.doubtful_digests for each in (copy, source))
         if not (trusts_digests and (is_injured or is_doubtful)):

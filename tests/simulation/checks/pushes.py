@@ -47,7 +47,7 @@ class PushChecks:
     def _note_duties(self, before, after):
         for copy in self._cluster.list_copies(after.id):
             old, new = before.owner(copy.node.id), after.owner(copy.node.id)
-            if after.data_losses != before.data_losses and copy.rows:
+            if after.data_losses != before.data_losses and new and copy.rows:
                 self._due[copy] = scheduler.now, "a loss"
             elif old and new and old.damage and not new.damage:
                 self._due[copy] = scheduler.now, "its healing"
