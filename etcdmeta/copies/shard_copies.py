@@ -16,7 +16,10 @@ from etcdmeta.records.group_parts import keep_shards_of
 
 
 class Copy(NamedTuple):
-    """An owner of a shard. ``since`` is 0 if its status has never changed."""
+    """An owner of a shard. ``since`` is 0 if its status has never changed.
+
+    ``holder_count`` makes the end of a pull a change of the shard, so that a verification stops waiting for it.
+    """
 
     node_id: int
     attempt: int
@@ -24,6 +27,7 @@ class Copy(NamedTuple):
     is_copying: bool
     damage: str
     since: int
+    holder_count: int
 
 
 class GroupFacts(NamedTuple):
@@ -68,14 +72,14 @@ def read_shards(row: PolicyChildRow | None, node_id: int | None = None) -> list[
     facts = GroupFacts(database_id, policy_id, group.start, end, create_revision)
     shards = []
     for shard in group.shards:
-        owners = tuple([(o.node_id, o.attempt, o.status, o.damage, o.since) for o in shard.owners])
+        owners = tuple([(o.node_id, o.attempt, o.status, o.damage, o.since, len(o.holders)) for o in shard.owners])
         lost_at = shard.data_losses[-1].time if shard.data_losses else 0
         shards.append(ShardCopies(shard.id, facts, _make_copies(owners), lost_at))
     return shards
 
 
 @lru_cache(maxsize=4096)
-def _make_copies(owners: tuple[tuple[int, int, str, str, int], ...]) -> tuple[Copy, ...]:
+def _make_copies(owners: tuple[tuple[int, int, str, str, int, int], ...]) -> tuple[Copy, ...]:
     """Most shards have the same owners as many others, and so share this object."""
     return tuple(
         Copy(
@@ -85,8 +89,9 @@ def _make_copies(owners: tuple[tuple[int, int, str, str, int], ...]) -> tuple[Co
             status == OwnerStatus.COPYING,
             damage,
             since,
+            holder_count,
         )
-        for node_id, attempt, status, damage, since in owners
+        for node_id, attempt, status, damage, since, holder_count in owners
     )
 
 
