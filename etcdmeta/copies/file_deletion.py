@@ -30,6 +30,7 @@ from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.leftover_files_rules import Fate, Origin, find_leftovers, find_released, why_files_stay
 from etcdmeta.model.max_size import find_deleted_for_size
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.records.codec import parse_group
 from etcdmeta.store.listeners import Publication
 from etcdmeta.throttle import Throttle
 
@@ -174,7 +175,9 @@ class FileDeletion(NodeJob):
         moved = frozenset(shard_id for shard_id, origin in origins.items() if origin is Origin.MOVED)
         to_discard = moved.intersection(findings.dropped).difference(record.discarded if record else ())
         wanted = moved.difference(requests.discarded, findings.dropped, find_released(snapshot, node_id))
-        self._correct_holders(snapshot, moved, wanted)
+        with_loss = _find_shards_with_loss(snapshot, moved)
+        self._correct_holders(snapshot, with_loss, wanted)
+        to_judge = wanted & (due | with_loss)
         reasons = {shard_id: why_files_stay(snapshot, snapshot.shard(shard_id), node_id) for shard_id in due & wanted}
         return _Decision(
             findings.epoch,
@@ -182,16 +185,16 @@ class FileDeletion(NodeJob):
             due,
             wanted=wanted,
             staying={shard_id: reason for shard_id, reason in reasons.items() if reason},
-            to_share_now={} if self._hand_over is None else self._hand_over.choose(snapshot, wanted, due),
+            to_share_now={} if self._hand_over is None else self._hand_over.choose(snapshot, to_judge, due),
             to_discard=to_discard,
             next_end=next_end,
             without_grace=without_grace,
         )
 
-    def _correct_holders(self, snapshot: Snapshot, moved: Collection[int], wanted: Collection[int]) -> None:
+    def _correct_holders(self, snapshot: Snapshot, with_loss: Collection[int], wanted: Collection[int]) -> None:
         """After a loss, the owners must pull from all files that are wanted, and from no others."""
         context = self._context
-        for shard_id in sorted(moved):
+        for shard_id in sorted(with_loss):
             if shard_id not in wanted:
                 end_pulls_from_node(context, snapshot, shard_id)
             elif is_unknown_holder(snapshot.shard(shard_id), context.node_id):
@@ -266,6 +269,14 @@ class FileDeletion(NodeJob):
             if _may_delete(snapshot, context.node_id, shard_id, decision, handed_over):
                 log.info("deleting the files of shard %d, which node %d no longer owns", shard_id, context.node_id)
                 await context.drop(shard_id, is_for_size=bool(find_deleted_for_size(snapshot, [shard_id])))
+
+
+def _find_shards_with_loss(snapshot: Snapshot, shard_ids: Collection[int]) -> set[int]:
+    """Reads the groups as messages, because a model of each shard would take ten times as long."""
+    tables = snapshot.tables
+    rows = (tables.groups[group_id] for group_id in {tables.shards[shard_id] for shard_id in shard_ids})
+    shards = (shard for value, *_ in rows for shard in parse_group(value).shards)
+    return {shard.id for shard in shards if shard.data_losses and shard.id in shard_ids}
 
 
 def _list_due(decision: _Decision, *left_out: Collection[int]) -> dict[int, None]:
