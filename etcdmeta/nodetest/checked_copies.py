@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -10,6 +9,7 @@ from typing import NamedTuple
 from etcdmeta.admin.verification import verify_shards
 from etcdmeta.commands.leftovers import DeleteLeftovers
 from etcdmeta.errors import Refused
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.nodetest.files import MARKED_VALUE, ShardFiles, list_files
 from etcdmeta.nodetest.machines import Machine
 from etcdmeta.nodetest.results import NotTestable, RuleBroken
@@ -143,19 +143,11 @@ def copy_from_a_damaged_source(stage: Stage) -> None:
 
 
 def _require_sharing(stage: Stage) -> None:
-    """A node gets its record of verification soon after its start, if it can push rows."""
-
-    def all_can_share() -> bool:
-        snapshot = stage.store.read_consistent()
-        return all(snapshot.verification(machine.id) is not None for machine in stage.machines)
-
-    assert stage.first_scenario_at is not None
-    stage.give_time(all_can_share, seconds=stage.first_scenario_at + 2 * stage.patience - time.monotonic())
-    if not all_can_share():
-        raise NotTestable(
-            "the node cannot push its rows, so its copies are never compared, and damage to its files may spread; "
-            "it needs can_salvage and can_share in WatchTasks, or ShardTransfer.share in Python"
-        )
+    reason = (
+        "the node cannot push its rows, so its copies are never compared, and damage to its files may spread; "
+        "it needs can_salvage and can_share in WatchTasks, or ShardTransfer.share in Python"
+    )
+    stage.require_of_all_nodes(Snapshot.verification, NotTestable(reason))
 
 
 def _create_exposed_shards(stage: Stage, victim: Machine, other: Machine, count: int) -> list[ExposedShard]:

@@ -73,7 +73,7 @@ class NodeTestResult:
     def not_tested(self) -> tuple[RuleResult, ...]:
         """The rules that need an optional part which the node lacks, or files that the test cannot find.
 
-        Programs require this to be empty. So it leaves out the rules that are "not offered", which protect no point.
+        Programs require this to be empty. So it leaves out the rules that are "not offered".
         """
         return tuple(result for result in self.rules if result.status == "not tested")
 

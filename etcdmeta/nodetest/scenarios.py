@@ -20,6 +20,7 @@ from etcdmeta.nodetest.checked_copies import (
 from etcdmeta.nodetest.deletions import delete_while_an_owner_is_down
 from etcdmeta.nodetest.last_values import find_values_in_several_groups
 from etcdmeta.nodetest.listings import list_changing_series
+from etcdmeta.nodetest.losses import force_an_incomplete_copy_to_serve
 from etcdmeta.nodetest.machines import Machine, is_listening
 from etcdmeta.nodetest.selections import select_among_similar_series
 from etcdmeta.nodetest.shard import CountedDatabase, CountedShard, PendingWrite
@@ -415,6 +416,13 @@ SCENARIOS = (
         find_values_in_several_groups,
         "node-test",
         "Optional rules",
+    ),
+    Scenario(
+        "pull",
+        "After a loss, an owner answers no read until it has pulled from the former owners, which let it.",
+        force_an_incomplete_copy_to_serve,
+        "languages",
+        "After a crash",
     ),
     Scenario(
         "verify",

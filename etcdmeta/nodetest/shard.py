@@ -7,11 +7,11 @@ import re
 import time
 from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import Future
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode
 
 from etcdmeta.commands.base import Command
-from etcdmeta.commands.shard import BeginCopy, FinishCopy
+from etcdmeta.commands.shard import BeginCopy, FinishCopy, RemoveOwner, SetOwnerStatus
 from etcdmeta.demo.writer import Answer
 from etcdmeta.model.durations import HOUR
 from etcdmeta.model.entities import Shard
@@ -240,6 +240,18 @@ class CountedShard(CountedDatabase):
         self._stage.note(f"force {machine} to serve, too, without a copy")
         self._activate(machine)
 
+    def replace_without_a_copy(self, serving: Machine, failed: Machine) -> None:
+        """Causes a loss, in one commit, so that neither node can act in between."""
+        self._stage.note(f"force {failed} to active without a copy, and remove {serving} from the owners")
+        forced: dict[str, Any] = {"shard_id": self.id, "force": True, "reason": _REASON}
+        self._stage.store.execute_all(
+            [
+                SetOwnerStatus(node_id=serving.id, status=OwnerStatus.FAILED, **forced),
+                SetOwnerStatus(node_id=failed.id, status=OwnerStatus.ACTIVE, **forced),
+                RemoveOwner(node_id=serving.id, **forced),
+            ]
+        )
+
     def count_on(self, *owners: Machine) -> None:
         """Wait until these owners serve. Then each must have all acknowledged points."""
         self.wait_until_all_serve(owners)
@@ -258,8 +270,8 @@ class CountedShard(CountedDatabase):
     def _activate(self, machine: Machine) -> None:
         """Reports a copy that has not happened.
 
-        An operator would force the owner to active. But then all nodes push their rows at once, which would repair the
-        difference that the scenario needs or looks for.
+        An operator would force the owner to active. But then it would pull, which would repair the difference that the
+        scenario needs or looks for.
         """
         shard = self._read()
         owner = shard.owner(machine.id)

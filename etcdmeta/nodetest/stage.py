@@ -19,6 +19,7 @@ from etcdmeta.embedded import Cluster
 from etcdmeta.embedded.reaper import Reaper
 from etcdmeta.errors import EtcdMetaError, WaitTimedOut
 from etcdmeta.model.entities import Node
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.nodetest.machines import Machine, is_listening
 from etcdmeta.nodetest.results import RuleBroken
 from etcdmeta.records import keys
@@ -107,6 +108,18 @@ class Stage:
         limit = time.monotonic() + (self.patience if seconds is None else seconds)
         while not has_happened() and time.monotonic() < limit:
             self._pause()
+
+    def require_of_all_nodes(self, find_record: Callable[[Snapshot, int], object], otherwise: Exception) -> None:
+        """For an optional part, of which a node that has it gets a record soon after its start."""
+
+        def all_have_it() -> bool:
+            snapshot = self.store.read_consistent()
+            return all(find_record(snapshot, machine.id) is not None for machine in self.machines)
+
+        assert self.first_scenario_at is not None
+        self.give_time(all_have_it, seconds=self.first_scenario_at + 2 * self.patience - time.monotonic())
+        if not all_have_it():
+            raise otherwise
 
     def seconds_left(self) -> float:
         """Of the whole test. It is never 0, so that it is a valid timeout."""

@@ -1,14 +1,20 @@
 """Agents on a real etcd, and clients that are made from the packaged schemas."""
 
 from contextlib import ExitStack
+from functools import partial
 from importlib import resources
 
 import grpc
 import pytest
 
 from etcdmeta.agent import Agent, AgentConfig
+from etcdmeta.agent.service import tasks
 from etcdmeta.embedded.ports import PortLease
 from tests.agent.client import wait_until
+from tests.doubt.cluster import TIMES
+from tests.foreign import node as foreign
+from tests.foreign.doubting_node import DoubtingNode
+from tests.foreign.machines import Machine, wait_until_sure
 from tests.foreign.node import Node, compile_service, connect
 
 
@@ -56,3 +62,20 @@ def start_node(service, stack):
 @pytest.fixture
 def client(service, stack):
     return lambda agent: connect(service, stack.enter_context(grpc.insecure_channel(agent.address)))
+
+
+@pytest.fixture
+def add_machine(etcd_store, service, stack, start_agent, monkeypatch):
+    """On a busy machine, too, nobody gives up waiting for an answer, or marks an owner that is only slow."""
+    monkeypatch.setattr(tasks, "Copying", partial(tasks.Copying, times=TIMES))
+    monkeypatch.setattr(foreign, "SEND_SECONDS", 10 * foreign.SECONDS)
+
+    def add(kind=DoubtingNode, **options):
+        machine = Machine(start_agent(**options), etcd_store, service, stack, kind)
+        if issubclass(kind, DoubtingNode):
+            wait_until_sure(etcd_store, machine)
+        else:
+            etcd_store.wait_for(lambda snapshot: (node := snapshot.find_node(machine.id)) and node.uses_gate)
+        return machine
+
+    return add

@@ -63,9 +63,8 @@ class DoubtingNode(Node):
             yield shard_id
 
     def check_owner(self, use, shard_id, token):
-        owners = self.map.shards[shard_id].owners if shard_id in self.map.shards else ()
-        fell_behind = any(owner.node_id == self.id and owner.fell_behind and not owner.damaged for owner in owners)
-        if not (use == "export" and token == OPEN_PULL and fell_behind):
+        sources = self.map.shards[shard_id].pull_sources if shard_id in self.map.shards else ()
+        if not (use == "export" and token == OPEN_PULL and self.id in sources):
             super().check_owner(use, shard_id, token)
 
     def check_doubt(self, use, shard_id, token, revision):

@@ -9,6 +9,7 @@ from urllib.parse import unquote
 
 from tests.foreign.checked_node import CheckedNode
 from tests.foreign.deleting_node import DeletingNode, without_tombstones
+from tests.foreign.doubting_node import DoubtingNode
 from tests.foreign.listing_node import ListingNode, within
 from tests.foreign.node import Node, Refusal, ask, decode_pages, keep_newest
 from tests.foreign.selecting_node import SelectingNode
@@ -177,6 +178,12 @@ class DecodesSelectionTwice(SelectingNode):
         return text in map(unquote, wanted)
 
 
+class ReadIgnoresDoubts(DoubtingNode):
+    def check_doubt(self, use, shard_id, token, revision):
+        if use != "read":
+            super().check_doubt(use, shard_id, token, revision)
+
+
 class SharesOnlyMissingKeys(CheckedNode):
     """It does not compare versions."""
 
@@ -309,6 +316,7 @@ MISTAKES = {
     "list-never-enters-gate": Mistake(ListNeverEntersGate, "listing"),
     "lists-by-prefix": Mistake(ListsByPrefix, "listing"),
     "search-ignores-truncation": Mistake(SearchIgnoresTruncation, "last-value"),
+    "read-ignores-doubts": Mistake(ReadIgnoresDoubts, "pull"),
     "shares-only-missing-keys": Mistake(SharesOnlyMissingKeys, "verify"),
     "shares-only-while-it-serves": Mistake(SharesOnlyWhileItServes, "hand-over"),
     "write-creates-the-file-again": Mistake(WriteCreatesTheFileAgain, "damage"),

@@ -4,7 +4,7 @@ Between nodes it speaks the wire of etcdmeta/docs/wire.md, so that it can share 
 a list of time, series, field, version and value. `program.py` runs it as a process, with /write and /read for clients.
 
 It does what every node must do. `checked_node.py` adds damage and sharing rows, and `doubting_node.py` the pulls
-after a crash.
+after a crash or a loss.
 """
 
 import fcntl

@@ -13,6 +13,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from tests.foreign.checked_node import CheckedNode, load
 from tests.foreign.deleting_node import DeletingNode
+from tests.foreign.doubting_node import DoubtingNode
 from tests.foreign.listing_node import ListingNode
 from tests.foreign.mistakes import MISTAKES
 from tests.foreign.node import Node, PeerHandler, Point, compile_service, parse_range
@@ -46,6 +47,7 @@ class AgreeingNode(DeletingNode):
 KINDS = {
     "checked": CheckedNode,
     "unchecked": Node,
+    "doubting": DoubtingNode,
     "one-file": OneFileNode,
     "selecting": SelectingNode,
     "deleting": DeletingNode,

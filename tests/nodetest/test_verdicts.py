@@ -24,7 +24,7 @@ SCRIPT = [sys.executable, "-m", "tests.nodetest.script"]
 TIMEOUT = 880
 """More than the default, for busy machines."""
 ALL_RULES = [scenario.name for scenario in SCENARIOS]
-OPTIONAL_RULES = ["selection", "deletion", "listing", "last-value"]
+OPTIONAL_RULES = ["selection", "deletion", "listing", "last-value", "pull"]
 DUCKDB_RULES = ["storage", "copy", "versions", "deletion"]
 """Each call of DuckDB is dear, so CI plays the other rules on the foreign node or on the reference node."""
 OTHER_RULES = [name for name in ALL_RULES if name not in DUCKDB_RULES]
@@ -60,6 +60,12 @@ def test_the_foreign_node_passes_without_selections_and_deletions():
 @pytest.mark.soak
 def test_a_foreign_node_with_selections_passes():
     assert_passes([*FOREIGN, "--kind", "selecting"], ["selection"])
+
+
+@pytest.mark.long
+@pytest.mark.soak
+def test_a_foreign_node_that_pulls_passes():
+    assert_passes([*FOREIGN, "--kind", "doubting"], ["pull"])
 
 
 @pytest.mark.long

@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from operator import is_
 
 from etcdmeta.agent.service.remote_transfer import RemoteTransfer
 from etcdmeta.commands.doubts import RecordStart
+from etcdmeta.copies.own_shards import ShardsWithHolders
 from etcdmeta.errors import EtcdMetaError, Fenced, InvalidInput, Refused, StoreClosed
-from etcdmeta.model.doubts import judge_doubt
+from etcdmeta.model.doubts import find_doubt_after_loss, judge_doubt
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.starts_record import DoubtReport, find_doubts_at_start
@@ -181,7 +183,9 @@ class MapDoubts:
         self._node_id = node_id
         self._start = start
         self._find_keeper = find_keeper
-        self._basis: object = None
+        self._with_holders = ShardsWithHolders(node_id)
+        self._basis: tuple[object, ...] = ()
+        self._changes: int | None = None
         self._shards = pb.Doubts()
 
     def describe(self, snapshot: Snapshot) -> pb.Doubts:
@@ -189,12 +193,11 @@ class MapDoubts:
         keeper, tables = self._find_keeper(), snapshot.tables
         kept = keeper.doubts if keeper is not None and keeper.applies_to(self._start, snapshot) else None
         changes = None if kept is None else kept.changes
-        basis = (kept, changes, tables.groups, tables.nodes, tables.liveness, tables.starts)
+        basis = (kept, tables.groups, tables.nodes, tables.liveness, tables.starts, tables.leftovers)
         doubts = _load_doubts(snapshot, self._node_id, self._start) if kept is None else kept
-        if not doubts:
-            self._basis, self._shards = None, pb.Doubts()
-        elif basis != self._basis:
-            self._basis, self._shards = basis, self._list_shards(snapshot, doubts)
+        # By identity, because comparing the groups would read all of them.
+        if not (self._basis and changes == self._changes and all(map(is_, basis, self._basis))):
+            self._basis, self._changes, self._shards = basis, changes, self._list_shards(snapshot, doubts)
         described = pb.Doubts(
             reported_revision=_NEVER if doubts.reported_at is None else doubts.reported_at,
             complete_until=0 if kept is None else kept.since,
@@ -203,12 +206,18 @@ class MapDoubts:
         return described
 
     def _list_shards(self, snapshot: Snapshot, doubts: Doubts) -> pb.Doubts:
-        listed = pb.Doubts()
-        for copy in doubts.list_copies(snapshot):
-            if found := find_live_shard(snapshot, copy.shard_id):
+        after_loss = set(self._list_pulling_after_loss(snapshot))
+        listed = pb.Doubts(must_pull=sorted(after_loss))
+        for copy in doubts.list_copies(snapshot) if doubts else ():
+            if copy.shard_id not in after_loss and (found := find_live_shard(snapshot, copy.shard_id)):
                 doubt = judge_doubt(snapshot, found[1], self._node_id, copy.pulled)
                 (listed.must_pull if doubt and doubt.sources else listed.may_serve).append(copy.shard_id)
         return listed
+
+    def _list_pulling_after_loss(self, snapshot: Snapshot) -> Iterator[int]:
+        for shard, owner in self._with_holders.find(snapshot):
+            if (doubt := find_doubt_after_loss(snapshot, shard, owner)) and doubt.sources:
+                yield shard.id
 
 
 def _find_report(snapshot: Snapshot, node_id: int, start: pb.Start) -> DoubtReport:

@@ -15,7 +15,8 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.tables import Tables
 from etcdmeta.records import keys
-from etcdmeta.records.codec import parse_group, summarise_group
+from etcdmeta.records.codec import decode_owner, parse_group, summarise_group
+from etcdmeta.records.pb import records_pb2
 from etcdmeta.replication.tickets import find_count_revision, find_return_revision
 from etcdmeta.rpc.pb import node_pb2 as pb
 
@@ -120,16 +121,27 @@ def _group_entry(snapshot: Snapshot, group_id: int, replicas_of: Callable[[int, 
             (o.node_id, o.status, o.attempt, o.has_served, o.catch_up_attempt, bool(o.damage), o.damage_accepted)
             for o in shard.owners[:]
         ]
-        owners, min_copies = _owners(replicas, *facts)
-        shards.add(id=shard.id, token=shard.last_attempt, owners=owners, min_copies=min_copies)
+        owners, min_copies, sources = _owners(replicas, *facts)
+        added = shards.add(id=shard.id, token=shard.last_attempt, owners=owners, min_copies=min_copies)
+        if sources or shard.data_losses:
+            added.pull_sources.extend(sorted({*sources, *_list_holders(shard)}))
     return entry
 
 
+def _list_holders(shard: records_pb2.Shard) -> list[int]:
+    """The nodes for which `list_lacking_owners` finds an owner."""
+    owners = (decode_owner(stored) for stored in shard.owners if stored.holders)
+    return [node_id for owner in owners if owner.in_write_set for node_id in owner.holders]
+
+
 @lru_cache(maxsize=4096)
-def _owners(replicas: int, *facts: tuple[int, str, int, bool, int, bool, bool]) -> tuple[list[pb.MapOwner], int]:
-    """The owners of a shard, and its ``min_copies``."""
+def _owners(
+    replicas: int, *facts: tuple[int, str, int, bool, int, bool, bool]
+) -> tuple[list[pb.MapOwner], int, list[int]]:
+    """The owners of a shard, its ``min_copies``, and the marked owners that pass an open pull."""
     found = list(starmap(_owner, facts))
-    return [owner for _, owner in found], find_min_copies([record for record, _ in found], replicas)
+    marked = [owner.node_id for record, owner in found if record.has_fallen_behind and not owner.damaged]
+    return [owner for _, owner in found], find_min_copies([record for record, _ in found], replicas), marked
 
 
 @lru_cache(maxsize=4096)
@@ -147,5 +159,4 @@ def _owner(
         attempt=attempt,
         damaged=is_damaged,
         damage_accepted=is_accepted,
-        fell_behind=owner.has_fallen_behind,
     )

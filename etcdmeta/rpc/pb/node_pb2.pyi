@@ -103,34 +103,34 @@ class MapGroup(_message.Message):
     def __init__(self, id: _Optional[int] = ..., policy_id: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., write_end: _Optional[int] = ..., revision: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ...) -> None: ...
 
 class MapShard(_message.Message):
-    __slots__ = ("id", "token", "owners", "min_copies")
+    __slots__ = ("id", "token", "owners", "min_copies", "pull_sources")
     ID_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]
     MIN_COPIES_FIELD_NUMBER: _ClassVar[int]
+    PULL_SOURCES_FIELD_NUMBER: _ClassVar[int]
     id: int
     token: int
     owners: _containers.RepeatedCompositeFieldContainer[MapOwner]
     min_copies: int
-    def __init__(self, id: _Optional[int] = ..., token: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[MapOwner, _Mapping]]] = ..., min_copies: _Optional[int] = ...) -> None: ...
+    pull_sources: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, id: _Optional[int] = ..., token: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[MapOwner, _Mapping]]] = ..., min_copies: _Optional[int] = ..., pull_sources: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class MapOwner(_message.Message):
-    __slots__ = ("node_id", "serves", "takes_writes", "attempt", "damaged", "damage_accepted", "fell_behind")
+    __slots__ = ("node_id", "serves", "takes_writes", "attempt", "damaged", "damage_accepted")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     SERVES_FIELD_NUMBER: _ClassVar[int]
     TAKES_WRITES_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     DAMAGED_FIELD_NUMBER: _ClassVar[int]
     DAMAGE_ACCEPTED_FIELD_NUMBER: _ClassVar[int]
-    FELL_BEHIND_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     serves: bool
     takes_writes: bool
     attempt: int
     damaged: bool
     damage_accepted: bool
-    fell_behind: bool
-    def __init__(self, node_id: _Optional[int] = ..., serves: _Optional[bool] = ..., takes_writes: _Optional[bool] = ..., attempt: _Optional[int] = ..., damaged: _Optional[bool] = ..., damage_accepted: _Optional[bool] = ..., fell_behind: _Optional[bool] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., serves: _Optional[bool] = ..., takes_writes: _Optional[bool] = ..., attempt: _Optional[int] = ..., damaged: _Optional[bool] = ..., damage_accepted: _Optional[bool] = ...) -> None: ...
 
 class CurrentVersionRequest(_message.Message):
     __slots__ = ("cluster",)
