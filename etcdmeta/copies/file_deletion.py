@@ -22,6 +22,7 @@ from etcdmeta.copies.hand_over import HandOver, end_pulls_from_node
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.leftover_list import LeftoverList
 from etcdmeta.copies.leftover_news import LeftoverNews, News
+from etcdmeta.copies.own_shards import ShardsWithHolders
 from etcdmeta.copies.shard_tasks import ShardTasks
 from etcdmeta.errors import EtcdMetaError, StoreClosed
 from etcdmeta.model.entities import Shard
@@ -89,6 +90,7 @@ class FileDeletion(NodeJob):
         self._has_resumed = False
         self._list = LeftoverList(context, to_nanoseconds(unowned.grace), look_every)
         self._news = LeftoverNews(context.node_id)
+        self._with_holders = ShardsWithHolders(context.node_id)
         self._hand_over = None if context.sharing is None else HandOver(context, context.sharing, self.wake)
         self._deletions = ShardTasks(
             "deleting the files",
@@ -177,6 +179,8 @@ class FileDeletion(NodeJob):
         wanted = moved.difference(requests.discarded, findings.dropped, find_released(snapshot, node_id))
         with_loss = _find_shards_with_loss(snapshot, moved)
         self._correct_holders(snapshot, with_loss, wanted)
+        if self._context.doubt_keeper is None:
+            self._withdraw_without_files(seen, snapshot, findings)
         to_judge = wanted & (due | with_loss)
         reasons = {shard_id: why_files_stay(snapshot, snapshot.shard(shard_id), node_id) for shard_id in due & wanted}
         return _Decision(
@@ -200,6 +204,16 @@ class FileDeletion(NodeJob):
             elif is_unknown_holder(snapshot.shard(shard_id), context.node_id):
                 epoch = snapshot.position.epoch
                 context.commits.try_once(AddHolder(shard_id=shard_id, node_id=context.node_id, epoch=epoch))
+
+    def _withdraw_without_files(self, seen: Snapshot, snapshot: Snapshot, findings: Findings) -> None:
+        """Nobody can pull from a node that knows no pulls, so only it can say that it has nothing to give.
+
+        ``seen`` is from before the look. The findings leave out a shard that the node has owned since then.
+        """
+        with_files = {*findings.unowned, *findings.kept}
+        for shard in self._with_holders.find_held(snapshot):
+            if shard.id not in with_files and shard == seen.find_shard(shard.id):
+                end_pulls_from_node(self._context, snapshot, shard.id)
 
     def _find_without_grace(self, snapshot: Snapshot, origins: Mapping[int, Origin]) -> dict[int, int]:
         """Returns the leftovers that are due at once, with the time at which their groups were deleted for size."""

@@ -180,7 +180,7 @@ class Healing(NodeJob):
     def _sort_damaged_shards(self, snapshot: Snapshot, damaged: Iterable[int]) -> _Work:
         salvageable, unowned = [], []
         for shard_id in sorted(damaged, reverse=True):
-            if _is_awaited_leftover(snapshot, self._context.node_id, shard_id):
+            if _is_awaited_leftover(self._context, snapshot, shard_id):
                 salvageable.append(shard_id)
             elif _find_own_copy(snapshot, self._context.node_id, shard_id) is None:
                 if shard_id not in self._leftovers:
@@ -238,7 +238,7 @@ class Healing(NodeJob):
                 return
             # Check again, because the shards before this one may have taken a long time.
             snapshot = await self._context.threads.run(context.read_as_member)
-            if _is_awaited_leftover(snapshot, context.node_id, shard_id):
+            if _is_awaited_leftover(context, snapshot, shard_id):
                 await self._give_what_is_intact(snapshot, shard_id)
                 return
             owner = find_owner(snapshot, context.node_id, shard_id)
@@ -323,7 +323,11 @@ def _describe_problem(error: Exception) -> str:
     return shorten_reason(error.message) if isinstance(error, EtcdMetaError) else format_reason(error)
 
 
-def _is_awaited_leftover(snapshot: Snapshot, node_id: int, shard_id: int) -> bool:
+def _is_awaited_leftover(context: JobContext, snapshot: Snapshot, shard_id: int) -> bool:
+    """A node that can neither push nor be pulled from leaves its files as they are."""
+    if context.sharing is None and context.doubt_keeper is None:
+        return False
+    node_id = context.node_id
     _, shard = find_live_shard(snapshot, shard_id) or (None, None)
     return shard is not None and shard.owner(node_id) is None and bool(list_lacking_owners(shard, node_id))
 

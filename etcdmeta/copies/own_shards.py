@@ -6,6 +6,7 @@ from itertools import chain
 
 from etcdmeta.cache.stored_owners import diff_owners
 from etcdmeta.model.entities import Shard, ShardOwner
+from etcdmeta.model.holders import list_lacking_owners
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.persistentmap import EMPTY_MAP, PersistentMap
 from etcdmeta.model.snapshot import Snapshot
@@ -37,7 +38,10 @@ class OwnShards:
 
 
 class ShardsWithHolders:
-    """Finds the shards at which a node must still pull after a loss. It reads only the groups that have changed."""
+    """Finds the shards at which a node must still pull after a loss, or is a holder.
+
+    It reads only the groups that have changed. Call its methods in a thread.
+    """
 
     def __init__(self, node_id: int) -> None:
         self._node_id = node_id
@@ -46,19 +50,27 @@ class ShardsWithHolders:
         """By the id of the group."""
 
     def find(self, snapshot: Snapshot) -> list[tuple[Shard, ShardOwner]]:
-        """Returns each with the node's record, the newest first. Call it in a thread."""
+        """Those at which the node must pull, each with its record, the newest first."""
+        owned = ((shard, shard.owner(self._node_id)) for shard in self._list_shards(snapshot))
+        return [(shard, owner) for shard, owner in owned if owner is not None and owner.holders]
+
+    def find_held(self, snapshot: Snapshot) -> list[Shard]:
+        """Those of which the node is a holder, and no owner."""
+        unowned = (shard for shard in self._list_shards(snapshot) if shard.owner(self._node_id) is None)
+        return [shard for shard in unowned if list_lacking_owners(shard, self._node_id)]
+
+    def _list_shards(self, snapshot: Snapshot) -> list[Shard]:
         groups = snapshot.tables.groups
         for group_id in groups.keys_that_differ(self._groups):
             self._found.pop(group_id, None)
             if (row := groups.get(group_id)) is not None and has_holders(row[0]):
-                self._found[group_id] = [shard.id for shard in parse_group(row[0]).shards if self._has_holders(shard)]
+                self._found[group_id] = [shard.id for shard in parse_group(row[0]).shards if self._takes_part(shard)]
         self._groups = groups
         shard_ids = sorted(chain.from_iterable(self._found.values()), reverse=True)
-        shards = (shard for _, shard in filter(None, (find_live_shard(snapshot, i) for i in shard_ids)))
-        return [(shard, owner) for shard in shards if (owner := shard.owner(self._node_id)) is not None]
+        return [shard for _, shard in filter(None, (find_live_shard(snapshot, i) for i in shard_ids))]
 
-    def _has_holders(self, shard: pb.Shard) -> bool:
-        return any(owner.holders for owner in shard.owners if owner.node_id == self._node_id)
+    def _takes_part(self, shard: pb.Shard) -> bool:
+        return any(self._node_id in (owner.node_id, *owner.holders) for owner in shard.owners if owner.holders)
 
 
 def _is_incomplete(stored: pb.ShardOwner) -> bool:

@@ -419,7 +419,7 @@ SCENARIOS = (
     ),
     Scenario(
         "pull",
-        "After a loss, an owner answers no read until it has pulled from the former owners, which let it.",
+        "After a loss, an owner pulls from the former owners before it answers a read.",
         force_an_incomplete_copy_to_serve,
         "languages",
         "After a crash",
