@@ -47,7 +47,7 @@ from tests.simulation.lasting_faults import ask_health
 from tests.simulation.listings import GROUP_DURATION, Listing
 from tests.simulation.load import Load
 from tests.simulation.moments import Moments
-from tests.simulation.nodes import Node, connect
+from tests.simulation.nodes import Node, connect, turn_off_pushes
 from tests.simulation.operator import Operator
 from tests.simulation.races import RACES
 from tests.simulation.scene import Tools
@@ -55,7 +55,9 @@ from tests.simulation.small_deletions import SmallDeletions
 from tests.simulation.themes import (
     HALF_WORKING,
     LANES,
+    LAST_COPY,
     LOST_MACHINE,
+    NEED_PUSHES,
     PLAYED_ONCE,
     THEMES,
     choose_lanes,
@@ -93,7 +95,7 @@ _SHORT_TIMES = {
 DEFAULTS = ("default", "late")
 """With these, the database names no replicas, and most requests no ``min_copies``."""
 _LARGE_SIZES = (21, 50, 1000, 1000)
-_MOVING_LANES = {"move", "burst", "old-image", *RACES}
+_MOVING_LANES = {"move", "burst", "old-image", LAST_COPY, *RACES}
 _PATIENCE_SECONDS = 300.0
 _SHORT_PATIENCE_SECONDS = 100.0
 _CENSUS_SECONDS = 10.0
@@ -137,6 +139,8 @@ class Campaign:
         storages = [dice.choice((RowsOnDisk, ColumnsOnDisk)) for _ in node_ids]
         storages = _add_whole_files(storages, self._lanes, self._make_dice("files"))
         self._nodes = [Node(each, storage, **self._options) for each, storage in zip(node_ids, storages, strict=True)]
+        if LAST_COPY in self._lanes and not NEED_PUSHES.intersection(self._lanes):
+            turn_off_pushes(self._nodes, self._make_dice("pushes"))
         self._clients = [Client(node) for node in self._nodes]
         self._etcd = Etcd(Network())
         self.trace = Trace()
@@ -211,6 +215,7 @@ class Campaign:
         stage.store.init_cluster()
         early = dice.choice((1, 1, 2)) if self._replicas == "late" else len(self._nodes)
         self._start_nodes(self._nodes[:early])
+        self.checker.figures["without pushes"] += not all(node.can_push for node in self._nodes)
         self.checker.figures["defaults"] += self._replicas in DEFAULTS
         named = {} if self._replicas in DEFAULTS else {"replicas": int(self._replicas)}
         stage.store.create_database(DATABASE, group_duration=GROUP_DURATION, **named)
@@ -233,12 +238,13 @@ class Campaign:
             node.start()
             self.stage.wait_until(lambda node=node: node.is_ready, f"node {node.id} is not ready")
             assert node.program.node_id == node.id
-            self.trace.note(node.name, f"its storage is {type(node.storage).__name__}")
+            pushes = "" if node.can_push else ", and it cannot push"
+            self.trace.note(node.name, f"its storage is {type(node.storage).__name__}{pushes}")
 
     def _wait_for_further_copies(self, new_nodes):
         """Most faults begin together with the first of them. Some lanes need all three copies."""
         cluster = self._cluster
-        if {HALF_WORKING, LOST_MACHINE, *RACES}.intersection(self._lanes):
+        if {HALF_WORKING, LAST_COPY, LOST_MACHINE, *RACES}.intersection(self._lanes):
             self.stage.wait_until(lambda: not self._find_too_few_copies(), "the shards lack their further copies")
         else:
             # The copies may have ended while the last of many nodes was starting.
@@ -311,7 +317,7 @@ class Campaign:
         reasons = find_unsettled(self._etcd.snapshot) + self._find_too_few_copies()
         reasons += [f"the lane {lane.name} still waits" for lane in lanes if lane.is_alive()]
         reasons += [f"shard {injury.shard_id} has not healed" for injury in self.checker.list_open_injuries()]
-        reasons += self.checker.setbacks.end_those_made_good()
+        reasons += [*self.checker.setbacks.end_those_made_good(), *self.checker.losses.find_unfinished()]
         reasons += [*self._pushes.find_overdue().values(), *self._removals.find_unlisted()]
         reasons += [reason for node in self._nodes for reason in find_unfinished(node)]
         return reasons or self.checker.find_remains() or self._ask_health_and_clients()

@@ -14,6 +14,7 @@ from tests.simulation.clients import to_line
 from tests.simulation.copies import find_covered
 from tests.simulation.injuries import Injury
 from tests.simulation.listings import draw_listing, split_by_group
+from tests.simulation.losses import Losses
 from tests.simulation.probes import require
 from tests.simulation.setbacks import Setbacks
 from tests.simulation.world.scheduler import scheduler
@@ -37,6 +38,7 @@ class Checker(AnswerChecker):
         self._acknowledged, self._sent = set(), set()
         self._points_of_shard = defaultdict(set)
         self.setbacks = Setbacks(cluster, self)
+        self.losses = Losses(cluster, self)
         cluster.shard_observers.append(self._check_changed_shard)
 
     def list_acknowledged(self):
@@ -125,8 +127,9 @@ class Checker(AnswerChecker):
         return super().list_injuries_since(math.inf)
 
     def list_injuries_since(self, moment):
-        """An image counts only while no complete owner is up."""
-        return super().list_injuries_since(moment) + [each for each in self.setbacks.all if each.ended_at >= moment]
+        """An image counts only while no complete owner is up, and a replacement only while a holder is absent."""
+        others = [*self.setbacks.all, *self.losses.replacements.values()]
+        return super().list_injuries_since(moment) + [each for each in others if each.ended_at >= moment]
 
     def open_injury(self, shard_id):
         """Returns the shard's present `Injury`, or a new one."""
@@ -149,7 +152,7 @@ class Checker(AnswerChecker):
         for injury in self.list_open_injuries():
             if points and injury.shard_id == copy.shard_id:
                 points -= injury.find_excused(points, copy.node.id)
-        return points and points - self.setbacks.find_excused(points, copy)
+        return points and points - self.setbacks.find_excused(points, copy) - self.losses.find_excused(points, copy)
 
     # --- The disks
 
@@ -189,6 +192,7 @@ class Checker(AnswerChecker):
         self.check_shard(shard.id)
 
     def check_shard(self, shard_id):
+        self.losses.check(shard_id)
         if holes := self._find_holes(shard_id, self.list_required(shard_id)):
             self._points_of_shard[shard_id] -= holes.keys()
             self._locate(holes)
@@ -228,7 +232,7 @@ class Checker(AnswerChecker):
     def _find_holes(self, shard_id, points):
         """Returns where each point is missing."""
         owners = self._etcd.snapshot.shard(shard_id).serving_owners()
-        if not owners:
+        if not owners and shard_id not in self.losses.replacements:
             return dict.fromkeys(points, f"in shard {shard_id}, which nobody serves")
         return {
             point: f"in {copy}"

@@ -28,7 +28,9 @@ class Cluster:
                     observe(previous.find_shard(shard.id) or shard, shard)
 
     def _note_who_has_served(self, before, after):
-        earlier = self._have_served.get(before, ())
+        """An owner that an operator has failed begins anew."""
+        given_up = {each.node_id for each in after.owners if each.status == "failed" and not each.is_catching_up}
+        earlier = self._have_served.get(before, set()) - given_up
         self._have_served[after] = {each.node_id for each in after.owners if each.serves or each.node_id in earlier}
 
     def count_complete(self, shard):
@@ -40,7 +42,7 @@ class Cluster:
         if min_copies is not None:
             return min_copies
         owners = min(self.count_complete(snapshot.shard(shard_id)), snapshot.policy(DATABASE).replicas)
-        return {1: 1, 2: 1, 3: 2}[owners]
+        return {0: 1, 1: 1, 2: 1, 3: 2}[owners]
 
     @property
     def snapshot(self):
@@ -77,8 +79,7 @@ class Cluster:
         return [self.nodes[node_id].copy(shard_id) for node_id in node_ids]
 
     def count_starts(self, node):
-        record = self.snapshot.verification(node.id)
-        return 0 if record is None else max(record.starts, record.running_count)
+        return count_starts(self.snapshot, node.id)
 
     def has_older_count(self, node):
         return (node.read_gate().get("starts") or 0) < self.count_starts(node)
@@ -107,6 +108,21 @@ class Cluster:
             for snapshot in self.list_snapshots(since)
             if (shard := snapshot.find_shard(shard_id))
         )
+
+
+def count_starts(snapshot, node_id):
+    with_push, without = snapshot.verification(node_id), snapshot.node_starts(node_id)
+    return max(without.count if without else 0, max(with_push.starts, with_push.running_count) if with_push else 0)
+
+
+def list_askable_holders(snapshot, shard, owner):
+    """Those of the owner's holders that are up, can be read and reached, and are no damaged owners."""
+
+    def can_be_asked(node_id):
+        capabilities, other = snapshot.capabilities(node_id), shard.owner(node_id)
+        return capabilities.serves_reads and capabilities.is_reachable and not (other and other.damage)
+
+    return tuple(filter(can_be_asked, owner.holders))
 
 
 def list_moves(snapshot):

@@ -33,12 +33,12 @@ class Damage:
         harm = dice.choice((None, None, None, lose_rows, lose_rows, make_unreadable))
         for copy in others if harm else ():
             self.inflict(harm, copy, dice)
-        self.inflict(dice.choice(_list_harms(first)), first, dice)
+        self.inflict(dice.choice(list_harms(first)), first, dice)
         if dice.random() < 0.7:
             spawn("reader", self._touch, first, dice)
 
     def inflict(self, harm, copy, dice):
-        if not _has_files(copy) or harm not in _list_harms(copy):
+        if not _has_files(copy) or harm not in list_harms(copy):
             return
         injury, before = self._injure(copy), copy.list_valid_rows()
         self._stage.count("damage", f"{copy} {harm(copy, dice)}")
@@ -63,6 +63,7 @@ class Damage:
         copy.node.injured_shards.add(copy.shard_id)
         injury = self._checker.open_injury(copy.shard_id)
         injury.times.setdefault(copy.node.id, set())
+        injury.may_lack_rows |= self._checker.losses.is_unsettled(copy.shard_id)
         self._checker.setbacks.update()
         return injury
 
@@ -79,7 +80,7 @@ def _has_files(copy):
     return bool(copy.rows) and copy.record_file.exists() and not copy.rescue_file.exists()
 
 
-def _list_harms(copy):
+def list_harms(copy):
     harms = [lose_shard, empty_shard, lose_rows, lose_ends]
     if _list_undeletable(copy):
         harms.append(undo_overwrite)

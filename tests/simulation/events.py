@@ -9,10 +9,11 @@ from tests.simulation.bursts import Bursts
 from tests.simulation.digests import Scans
 from tests.simulation.half_working import HalfWorkingNode
 from tests.simulation.images import Images
+from tests.simulation.last_copies import lose_last_copy
 from tests.simulation.lasting_faults import LastingFaults
 from tests.simulation.lost_machine import LostMachine
 from tests.simulation.races import RACES, play_races
-from tests.simulation.themes import HALF_WORKING, LOST_MACHINE
+from tests.simulation.themes import HALF_WORKING, LAST_COPY, LOST_MACHINE
 from tests.simulation.wrong_clock import WrongClock
 
 
@@ -48,6 +49,7 @@ def make_events(tools, of_nodes, aim, lanes):
         "clock": WrongClock(stage, of_nodes, log).cause,
         "lasting": aimed(LastingFaults(stage, tools.cluster, load).cause),
         HALF_WORKING: HalfWorkingNode(stage, tools.cluster, load).cause,
+        LAST_COPY: partial(lose_last_copy, tools),
         LOST_MACHINE: LostMachine(stage, tools.cluster, load, of_nodes, aim).cause,
         "burst": partial(Bursts(stage, tools.cluster, aim).cause, _list_changes(tools, lanes), requests),
         "move": aimed(operator.move),

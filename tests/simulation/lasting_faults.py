@@ -30,7 +30,7 @@ def ask_health(store):
 
 
 def _outlasts_its_cause(trouble):
-    is_damaged_leftover = trouble.kind is TroubleKind.FILES_KEPT and "is damaged" in trouble.words
+    is_damaged_leftover = trouble.kind is TroubleKind.FILES_KEPT and "damaged" in trouble.words
     return trouble.kind is TroubleKind.FLAPPING or is_damaged_leftover
 
 

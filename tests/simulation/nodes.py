@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 from etcdmeta.agent import AgentConfig
 from etcdmeta.node import DatabaseNode
+from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.threads import Threads
 from tests.simulation.copies import Copy
 from tests.simulation.invariants import Invariants
@@ -36,6 +37,8 @@ class Node(Machine):
         self.stored = StoredShards()
         self.copy = cache(partial(Copy, self))
         self.times, self.grace, self.ttl = options["times"], options["grace"], ttl
+        self.can_push = True
+        """Without pushes, its jobs are those of a `ShardServer`."""
         self.has_had_older_image = False
         self.written_at = {}
         """When the gate has last admitted a write to each shard of the present disk, by the node's clock."""
@@ -135,6 +138,16 @@ def connect(nodes, etcd):
     }
     for name, replacement in replacements.items():
         patch(name, replacement).start()
+
+
+def turn_off_pushes(nodes, dice):
+    """On all nodes, some or none, because a push would hide a missing pull."""
+    share = dice.choice((1, 1, 1, 0.5, 0, 0))
+    for node in nodes:
+        node.can_push = dice.random() >= share
+    patch.object(RowTransfer, "can_share", property(lambda _: scheduler.fiber.process.machine.can_push)).start()
+    # The offer to delete points is part of the record that only a node with pushes has.
+    patch("etcdmeta.node.asking.deletion.survey.can_delete_points", lambda *_: True).start()
 
 
 class _NoAgentServer:

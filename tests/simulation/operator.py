@@ -5,13 +5,14 @@ import time
 
 from etcdmeta.admin import ok_to_stop, verify_shards
 from etcdmeta.commands.damage import AcceptDamage
+from etcdmeta.model.moves import MoveState, find_active_moves
 from etcdmeta.model.plans import Move, PlanKind, PlanState
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement.layout import PlanDraft
-from etcdmeta.placement.planners import plan_decommission
+from etcdmeta.placement.planners import plan_decommission, plan_repair
 from tests.points_campaign.clients import DATABASE
 from tests.points_campaign.moves import as_operator
-from tests.simulation.clients import to_line
+from tests.simulation.clients import Client, to_line
 from tests.simulation.copies import find_covered
 from tests.simulation.injuries import find_deletable
 from tests.simulation.probes import require
@@ -25,6 +26,7 @@ class Operator:
     def __init__(self, stage, cluster, pushes):
         self._pushes = pushes
         self._stage, self._cluster, self._checker = stage, cluster, stage.checker
+        self.shards_to_repair = set()
         self._verifying = threading.Lock()
         """A new request would replace the running one."""
 
@@ -33,7 +35,7 @@ class Operator:
         store, shard = self._stage.store, self._cluster.snapshot.shard(copy.shard_id)
         owners = [owner.node_id for owner in shard.owners]
         others = [node.id for node in self._cluster.snapshot.nodes() if node.takes_shards and node.id not in owners]
-        if not others or shard.id in self._cluster.find_moving_shards():
+        if not (owners and others) or shard.id in self._cluster.find_moving_shards():
             return
         old, new = (copy.node.id if copy.node.id in ids else dice.choice(ids) for ids in (owners, others))
         self._stage.count("move", f"shard {shard.id} from n{old} to n{new}")
@@ -104,12 +106,35 @@ class Operator:
                 self._repeat_incomplete_drain()
                 if not all(shard.intact_owners() for shard in self._cluster.list_shards()):
                     self._stage.accept_damage_of_last_copies()
+                self._replace_failed_owners()
                 self._remove_abandoned_copies()
                 self._accept_too_early()
             unsound = [each.shard_id for each in self._checker.list_open_injuries() if self._needs_verification(each)]
             is_due = self._stage.stopping.is_set() or dice.random() < 0.3
             if unsound and is_due and not self._verifying.locked():
-                spawn("verification", self.verify, unsound)
+                can_verify = all(node.can_push for node in self._cluster.nodes.values())
+                spawn("verification", self.verify if can_verify else self._read_unsound_copies, unsound)
+
+    def _read_unsound_copies(self, shard_ids):
+        """A node prefers its own copy."""
+        for copy in (copy for shard_id in shard_ids for copy in self._cluster.list_copies(shard_id)):
+            if not copy.is_sound:
+                self._checker.check_read(Client(copy.node))
+
+    def _replace_failed_owners(self):
+        """Owners that an operator has failed or removed do not return by themselves."""
+        snapshot, store = self._cluster.snapshot, self._stage.store
+        shard_ids = [each for each in self.shards_to_repair if snapshot.shard(each).intact_owners()]
+        for planned in (each for shard_id in shard_ids for each in find_active_moves(snapshot, shard_id)):
+            owners = snapshot.shard(planned.move.shard_id).owners
+            has_all = sum(each.serves or each.is_catching_up for each in owners) > snapshot.policy(DATABASE).replicas
+            if planned.state is MoveState.COPIED and planned.blocked and not has_all:
+                store.abort_plan(planned.plan.id)  # Too few copies would remain.
+        if shard_ids and not any(plan.is_active for plan in snapshot.plans()):
+            draft = plan_repair(snapshot, shards=shard_ids)
+            if draft.moves:
+                self._stage.note(f"the operator repairs the shards {sorted({move.shard_id for move in draft.moves})}")
+                store.start_plan(store.propose(draft).id)
 
     def _remove_abandoned_copies(self):
         """A plan that is aborted while its shard has no intact copy leaves its failed target to the operator."""
@@ -134,6 +159,8 @@ class Operator:
         if len(shard.intact_owners()) < len(owners) or not all(
             self._cluster.has_current_disk(copy.node) for copy in owners
         ):
+            return False
+        if self._checker.losses.is_unsettled(shard.id):
             return False
         if not self._has_healed(injury, owners):
             return shard.id not in self._pushes.find_overdue()  # A request would hide that a node omits those.

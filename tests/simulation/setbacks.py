@@ -120,7 +120,8 @@ class Setbacks:
 
     def _note_new_owners(self, before, after):
         """A move may replace the keeper."""
-        new = [each for each in after.serving_owners() if not before.owner(each.node_id).has_served]
+        have_served = {each.node_id for each in before.owners if each.has_served}
+        new = [each for each in after.serving_owners() if each.node_id not in have_served]
         for setback in self.open:
             for copy in self._cluster.list_copies(after.id, new):
                 if setback.shard_id == after.id and setback.is_kept_by(copy, self._find_promised(setback)):

@@ -93,6 +93,13 @@ def test_a_failure_prints_its_story_and_the_command_that_repeats_it(run):
     assert find_fingerprint(repeated) == find_fingerprint(failed)
 
 
+def test_pulls_alone_make_a_loss_good(run):
+    """The seeds of CI end before the turn of this theme."""
+    result = run("scripts/simulate --seed 2 --seconds 2 --nodes 3 --replicas 2 --only last-copy")
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert re.search("without all pushes +1 .*losses of a last copy +[1-9]", result.stdout, re.DOTALL)
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize(("mistake", "events", "finding"), PLANTED)
 def test_a_planted_mistake_is_found(run, mistake, events, finding):

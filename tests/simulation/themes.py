@@ -6,6 +6,7 @@ from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
 from tests.simulation.races import RACES
 
 HALF_WORKING = "half-working"
+LAST_COPY = "last-copy"
 LOST_MACHINE = "lost-machine"
 PLAYED_ONCE = (*RACES, HALF_WORKING)
 """The run lasts until these lanes have ended."""
@@ -35,12 +36,15 @@ LANES = {
     "late-writes": 2,
     "read": 3,
     "lasting": 1,
+    LAST_COPY: 1,
     LOST_MACHINE: 10,
     **dict.fromkeys(PLAYED_ONCE, 0),
 }
 """The longest rest between two events, in seconds."""
-MIXABLE = [name for name in LANES if name not in (*PLAYED_ONCE, LOST_MACHINE)]
+MIXABLE = [name for name in LANES if name not in (*PLAYED_ONCE, LAST_COPY, LOST_MACHINE)]
 """Any of these may overlap."""
+NEED_PUSHES = {"damage", "old-image", "verify", *RACES}
+"""Only a verification makes good all that these lanes do."""
 
 
 class Theme(NamedTuple):
@@ -71,6 +75,7 @@ THEMES = {
     "file-races": Theme("file-races", grace=1),
     HALF_WORKING: Theme(HALF_WORKING),
     LOST_MACHINE: Theme(f"{LOST_MACHINE} errors small-deletions"),
+    LAST_COPY: Theme(LAST_COPY, "owners pull drop"),
 }
 BESIDE_LOST_MACHINE = ("delay", "loss", "cut", "lag", "etcd", "slow-disk", "full-disk", "move", "small-writers", "read")
 """These lanes neither start a node nor damage a second copy."""

@@ -13,7 +13,7 @@ from etcdmeta.replication.gate import Gate, _is_pull, _Use
 from etcdmeta.replication.tickets import NO_REVISION, PULL_ANY_TOKEN
 from tests.points_campaign.node import wrap
 from tests.simulation.checks.doubt import check_note
-from tests.simulation.cluster import find_doubted_copy, list_write_set
+from tests.simulation.cluster import count_starts, find_doubted_copy, list_askable_holders, list_write_set
 from tests.simulation.probes import observe, require
 from tests.simulation.world.scheduler import scheduler
 
@@ -124,18 +124,21 @@ def _find_objection(known, use, ticket):
 
 
 def _find_doubt_objection(known, use, shard, ticket):
-    if known.pulled is None or use is _Use.WRITE or ticket.token == PULL_ANY_TOKEN:
+    if use is _Use.WRITE or ticket.token == PULL_ANY_TOKEN:
         return ""
     if use is _Use.READ and ticket.revision == NO_REVISION:
         return ""  # A read without etcd may be incomplete.
+    if holders := list_askable_holders(known.snapshot, shard, shard.owner(ticket.node_id)):
+        return f"it has not pulled from node {holders[0]} since a loss"
+    if known.pulled is None:
+        return ""
     asked = {ticket.node_id, *known.pulled}
     must_pull = any(owner.node_id not in asked for owner in shard.intact_owners(known.snapshot))
     return "the copy is in doubt" if must_pull or _is_pull(ticket) else ""
 
 
 def _find_damage_objection(known, use, shard, node_id):
-    record = known.snapshot.verification(node_id)
-    if record and known.starts is not None and known.starts < max(record.starts, record.running_count):
+    if known.starts is not None and known.starts < count_starts(known.snapshot, node_id):
         return "the disk is an older image"
     if not known.is_damaged:
         return ""

@@ -47,7 +47,8 @@ class OwnerChecks:
             require(new.attempt > before.last_attempt, f"{copy} enters the write set without a new token")
         if took_writes and not takes_writes:
             self._failed_at[copy, new.attempt] = scheduler.now
-        if new.serves and old not in before.serving_owners():
+        is_loss = after.data_losses != before.data_losses
+        if new.serves and old not in before.serving_owners() and not is_loss:
             require((copy, new.attempt) in self._complete_copies, f"{copy} serves without a complete and intact copy")
             require(took_writes, f"{copy} serves although it was marked")
         if took_writes and not takes_writes and new.reason.startswith("missed writes"):
@@ -58,7 +59,7 @@ class OwnerChecks:
             require(after.intact_owners() or not old.has_intact_copy, f"the intact {copy} gives way to a damaged one")
         if new.damage_accepted and not old.damage_accepted:
             require(not before.intact_owners(), f"the damage of {copy} is accepted beside an intact owner")
-            require(after.data_losses != before.data_losses, f"the damage of {copy} is accepted without a record")
+            require(is_loss, f"the damage of {copy} is accepted without a record")
 
     # --- What the nodes do
 

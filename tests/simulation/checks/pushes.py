@@ -46,6 +46,8 @@ class PushChecks:
 
     def _note_duties(self, before, after):
         for copy in self._cluster.list_copies(after.id):
+            if not copy.node.can_push:
+                continue
             old, new = before.owner(copy.node.id), after.owner(copy.node.id)
             if after.data_losses != before.data_losses and new and copy.rows:
                 self._due[copy] = scheduler.now, "a loss"

@@ -47,7 +47,8 @@ class RemovalChecks:
         owner = self._cluster.snapshot.shard(shard_id).owner(node.id)
         require(not (owner and owner.serves), f"{copy} is deleted although it serves")
         require(scheduler.now >= copy.served_until + node.grace, f"{copy} is deleted within its grace period")
-        require(copy.push_ended_at > copy.served_until, f"{copy} is deleted without a hand-over")
+        is_handed_over = copy.push_ended_at > copy.served_until
+        require(is_handed_over or not node.can_push, f"{copy} is deleted without a hand-over")
 
 
 def _is_listed(record, shard_id):
