@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 
 from etcdmeta.copies.cancellation import fail_if_cancelled_within
 from etcdmeta.copies.context import JobContext
@@ -29,7 +29,7 @@ class PullTries:
         self,
         shard_id: int,
         source: int,
-        pull: Awaitable[None],
+        pull: Coroutine[object, None, None],
         is_needed: Callable[[], bool],
         *,
         is_optional: bool = False,
@@ -55,6 +55,7 @@ class PullTries:
         finally:
             task.cancel()
             await asyncio.wait([task])
+            pull.close()  # Python warns if the task was cancelled before it began.
         log.info("node %d has pulled shard %d from node %d", self._context.node_id, shard_id, source)
         self._doubts.unreached -= {source}
         return True
