@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path
 from typing import Protocol, runtime_checkable
@@ -25,6 +25,7 @@ from etcdmeta.replication.doubts import Doubts
 from etcdmeta.replication.expired_shards import ExpiredShards
 from etcdmeta.replication.gate import find_checks, find_expired_shards, find_gate_doubts
 from etcdmeta.replication.stored_shards import StoredShards
+from etcdmeta.replication.tickets import Destination
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.operations import Clock
 from etcdmeta.threads import Threads
@@ -151,6 +152,10 @@ class JobContext:
             self.sharing = Sharing(store, node_id, self.transfer.share, self.find_damage, self.count_writes, times)
         self.can_check_files = self.gate_checks is not None or getattr(transfer, "can_check_files", False) is True
         self.can_delete_points = getattr(transfer, "can_delete_points", False) is True
+        self.give_tombstones: Callable[[int, Destination], Awaitable[None]] | None = (
+            getattr(transfer, "give_tombstones", None) if self.can_delete_points else None
+        )
+        """See `RowTransfer.give_tombstones`."""
         self.can_measure = getattr(transfer, "can_measure_shards", False) is True
 
     def count_changes(self) -> int:

@@ -11,7 +11,7 @@ from etcdmeta.commands.holders import ReportDamagedLeftovers
 from etcdmeta.commands.replication import Mark
 from etcdmeta.copies.cancellation import fail_if_cancelled_within
 from etcdmeta.copies.context import DamageGate, JobContext
-from etcdmeta.copies.hand_over import end_pulls_from_node
+from etcdmeta.copies.hand_over import withdraw_as_holder
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.shard_tasks import ShardTasks
 from etcdmeta.errors import EtcdMetaError, StoreClosed
@@ -264,7 +264,7 @@ class Healing(NodeJob):
         """
         context = self._context
         if context.sharing is not None:
-            await context.threads.run(end_pulls_from_node, context, snapshot, shard_id)
+            await withdraw_as_holder(context, snapshot, shard_id)
             return
         report = ReportDamagedLeftovers(shard_id=shard_id, node_id=context.node_id)
         await context.threads.run(context.commits.execute, report)

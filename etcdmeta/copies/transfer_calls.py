@@ -24,6 +24,7 @@ from etcdmeta.replication.tickets import (
     MERGE_TOKEN,
     PULL_ANY_TOKEN,
     PULL_TOKEN,
+    Destination,
     Ticket,
     find_count_revision,
     make_destination,
@@ -88,10 +89,16 @@ async def merge_shard(context: JobContext, step: MergeStep) -> None:
 
 async def pull_from_holder(context: JobContext, shard_id: int, source: int) -> None:
     """Like `merge_shard`, for a copy that is in doubt after a loss. It may have to fetch the whole shard."""
-    snapshot = context.store.latest()
-    knows_pulls = find_stored_report(snapshot, source) is not None
-    token = PULL_ANY_TOKEN if knows_pulls else _find_plain_token(snapshot, shard_id)
+    token = make_holder_destination(context.store.latest(), shard_id, source).ticket.token
     await _add_points_within_room(context, shard_id, source, token)
+
+
+def make_holder_destination(snapshot: Snapshot, shard_id: int, holder_id: int) -> Destination:
+    """Its ticket passes `Gate.export` on a holder."""
+    knows_pulls = find_stored_report(snapshot, holder_id) is not None
+    token = PULL_ANY_TOKEN if knows_pulls else _find_plain_token(snapshot, shard_id)
+    ticket = _make_ticket(snapshot, snapshot.group_of_shard(shard_id), snapshot.shard(shard_id), holder_id)
+    return Destination(holder_id, _find_source(snapshot, holder_id).host, ticket._replace(token=token))
 
 
 async def _add_points_within_room(context: JobContext, shard_id: int, source: int, token: int) -> None:

@@ -22,6 +22,12 @@ def list_holders(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> list[in
     return [node_id for node_id in owner.holders if not _is_given_up(snapshot, shard, node_id)]
 
 
+def list_possible_holders(snapshot: Snapshot, shard: Shard, node_id: int) -> list[int]:
+    """What `list_holders` would return after a loss of this node's copy."""
+    others = {*shard.former_owners, *(owner.node_id for owner in shard.owners)} - {node_id}
+    return sorted(other for other in others if not _is_given_up(snapshot, shard, other))
+
+
 def _is_given_up(snapshot: Snapshot, shard: Shard, node_id: int) -> bool:
     node = snapshot.find_node(node_id)
     if node is None or node.state == NodeState.REMOVED:

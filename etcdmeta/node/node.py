@@ -53,6 +53,7 @@ from etcdmeta.node.metrics import NodeMetrics
 from etcdmeta.node.owner.row_gate import RowGate
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.repair.digest_saving import DigestSaver
+from etcdmeta.node.repair.missing_tombstones import MissingTombstones
 from etcdmeta.node.repair.transfer import RowTransfer
 from etcdmeta.node.storage.abilities import log_missing_abilities
 from etcdmeta.node.storage.base import AnyStorage
@@ -574,7 +575,13 @@ class DatabaseNode(BaseNode):
         guarded = GuardedShards(gate, shards, self._times)
         peers = Peers(node_id, guarded, certificates, self._get_own_token())
         self._parts.push_async_callback(peers.close)
-        transfer = RowTransfer(store, node_id, shards, peers, self._times, gate.has_missed_a_start)
+        assert isinstance(gate, RowGate)  # `_open_gate` has made it.
+        missing = MissingTombstones(store, gate, shards, peers.deletions, self._times)
+        self._parts.callback(missing.close)
+        guarded.admit_rows = missing.admit_rows
+        transfer = RowTransfer(
+            store, node_id, shards, peers, self._times, gate.has_missed_a_start, gate.find_untrusted_files
+        )
         start_serving = partial(self._start_serving_rows, gate, shards, guarded, peers)
         return EngineParts(peers.client, transfer, shards, shards.calls, start_serving)
 

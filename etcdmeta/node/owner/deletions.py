@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import aclosing
 from enum import StrEnum
+from typing import NamedTuple
 
 import pyarrow as pa
 
@@ -35,6 +36,13 @@ class Inventory(BoundedModel):
     missing_method: str = ""
 
 
+class ListedTombstones(NamedTuple):
+    """The tombstones of a copy. ``awaited``: the ids of the nodes that may have others, which that copy has lost."""
+
+    tombstones: list[Tombstone]
+    awaited: frozenset[int] = frozenset()
+
+
 class TombstonesFirst(ShardUnavailable):
     """The asker of an export has not fetched the shard's tombstones."""
 
@@ -51,11 +59,16 @@ class GuardedDeletions:
             await self._shards.deletions.add(shard_id, tombstones)
 
     async def list_tombstones(self, ticket: Ticket, use: TicketUse) -> list[Tombstone]:
-        gate = self._gate
+        return (await self.list_with_gaps(ticket, use)).tombstones
+
+    async def list_with_gaps(self, ticket: Ticket, use: TicketUse) -> ListedTombstones:
+        gate, deletions = self._gate, self._shards.deletions
         ask_gate = {TicketUse.WRITE: gate.admit, TicketUse.READ: gate.read, TicketUse.EXPORT: gate.export}[use]
         try:
             async with ask_gate(ticket) as shard_id:
-                return await self._shards.deletions.list_tombstones(shard_id, may_be_damaged=use is TicketUse.WRITE)
+                awaited = (await deletions.load_tombstones(shard_id)).awaited  # first, because it shrinks as they come
+                tombstones = await deletions.list_tombstones(shard_id, may_be_damaged=use is TicketUse.WRITE)
+                return ListedTombstones(tombstones, awaited)
         except WaitTimedOut as error:
             raise NodeBusy(error.message, value=ticket.shard_id, remedy=error.remedy) from error
 

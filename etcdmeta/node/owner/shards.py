@@ -26,7 +26,7 @@ from etcdmeta.node.owner.whole_files import GuardedFiles
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.replication import Admission, Gate, Ticket
-from etcdmeta.replication.tickets import MERGE_TOKEN
+from etcdmeta.replication.tickets import MERGE_TOKEN, PULL_ANY_TOKEN
 
 
 class Differences(NamedTuple):
@@ -56,6 +56,8 @@ class GuardedShards:
         self._keep_alive = times.keep_alive
         self.writes = WriteQueue(gate.node_id, self.write, times.send_timeout, self._split_write)
         """The writes of routers go through this."""
+        self.admit_rows: Callable[[Ticket], AbstractAsyncContextManager[int]] = gate.admit
+        """The node replaces it by `MissingTombstones.admit_rows`, which needs the other nodes."""
         self.deletions = GuardedDeletions(gate, shards)
         self.files = GuardedFiles(gate, shards, times)
 
@@ -67,7 +69,7 @@ class GuardedShards:
         return PageBudget.AS_ROWS.split(rows) if rows and not self.has_columns(ticket) else [rows]
 
     async def write(self, ticket: Ticket, rows: Batch) -> None:
-        async with self._gate.admit(ticket) as shard_id:
+        async with self.admit_rows(ticket) as shard_id:
             await self._shards.merge(shard_id, rows)
 
     def store_tombstones(
@@ -184,11 +186,17 @@ class GuardedShards:
     ) -> AsyncIterator[Differences]:
         """Compares digests inside the gate. So an equal one proves as much as the rows of an export would."""
         async with ask_gate(ticket) as shard_id:
+            await self._spare_holder(ticket)
             ranges = await self._shards.find_differences(shard_id, comparison, checks_rows=checks_rows)
             resume = self._gate.prepare_resume(ticket)
         wanted = ranges if comparison.wants_rows else []
         async with aclosing(_read_inside_gate(self._scan_ranges(shard_id, comparison, wanted), resume)) as pages:
             yield Differences(ranges, pages)
+
+    async def _spare_holder(self, ticket: Ticket) -> None:
+        """A pull also asks former owners that have deleted their files. They must not get new ones."""
+        if ticket.token == PULL_ANY_TOKEN:
+            await self._shards.leave_uncreated(ticket.shard_id)
 
     async def _scan_ranges(self, shard_id: int, comparison: Comparison, ranges: Sequence[int]) -> OwnerPages:
         for run in find_runs(ranges):
@@ -207,6 +215,7 @@ class GuardedShards:
         selection: Selection = EVERYTHING,
     ) -> OwnerPages:
         async with ask_gate(ticket) as shard_id:
+            await self._spare_holder(ticket)
             resume = self._gate.prepare_resume(ticket)
         unguarded = self._shards.pages(shard_id, start, end, purpose, selection)
         join_seconds = 0.0 if selection == EVERYTHING else self._keep_alive

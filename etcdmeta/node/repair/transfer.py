@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from contextlib import aclosing, suppress
 
-from etcdmeta.copies.copy_kinds import CopyRules
+from etcdmeta.copies.copy_kinds import MERGE_ATTEMPT, CopyRules
 from etcdmeta.copies.copying import CopyJob, ShardTransfer
 from etcdmeta.copies.shard_transfer import find_job_rules, take_over_headway
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.dataplane.wire.source_errors import blaming_source, is_link_failure
 from etcdmeta.errors import ShardDamaged
+from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.files_after_restore_rules import find_owner
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.data.pages import count_text_bytes
@@ -24,6 +25,7 @@ from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.node.repair.resumption import Resumption, Resumptions
 from etcdmeta.node.repair.sharing import RowSharing
 from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.node.storage.tombstone_file import TombstoneFile
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import Destination
@@ -33,7 +35,7 @@ from etcdmeta.store import MetaStore
 class RowTransfer(ShardTransfer):
     """Does the work of the node's jobs on its shards, with files and rows that travel between nodes.
 
-    ``has_missed_a_start`` is that of the node's gate.
+    ``has_missed_a_start`` and ``find_untrusted_files`` are those of the node's gate.
     """
 
     def __init__(
@@ -44,10 +46,12 @@ class RowTransfer(ShardTransfer):
         peers: Peers,
         times: NodeTimes,
         has_missed_a_start: Callable[[Snapshot], bool] = lambda _: False,
+        find_untrusted_files: Callable[[ShardOwner, int], str] = lambda _owner, _shard_id: "",
     ) -> None:
         self._store = store
         self._times = times
         self._has_missed_a_start = has_missed_a_start
+        self._find_untrusted_files = find_untrusted_files
         self._node_id = node_id
         self._shards = shards
         self._peers = peers
@@ -75,7 +79,22 @@ class RowTransfer(ShardTransfer):
         await self._shards.check_files(shard_ids)
 
     async def salvage(self, shard_id: int) -> None:
+        await self._note_lost_tombstones(shard_id)
         await self._healing.remove_damage(shard_id)
+
+    async def _note_lost_tombstones(self, shard_id: int) -> None:
+        """For a last copy, before the salvage ends the damage. Any other gets its tombstones before it serves."""
+        owner = find_owner(self._store.latest(), self._node_id, shard_id)
+        if owner is not None and owner.serves:
+            is_untrusted = bool(self._find_untrusted_files(owner, shard_id))
+            await self._shards.deletions.change_awaited(
+                shard_id, lambda file: owner.holders if is_untrusted or file.damage else file.awaited
+            )
+
+    async def give_tombstones(self, shard_id: int, owner: Destination) -> None:
+        """Sends the readable ones. Damaged leftover files do that before their owner stops waiting for them."""
+        if tombstones := await self._shards.deletions.list_tombstones(shard_id, may_be_damaged=True):
+            await self._peers.deletions.add_tombstones(owner, tombstones)
 
     async def share(self, job: ShareJob) -> ShareResult:
         result = await RowSharing(self._store.latest(), self._shards, self._peers, job, self._times).run()
@@ -110,23 +129,34 @@ class RowTransfer(ShardTransfer):
             await self._copy_tombstones(job, reports)
             await self._copy_rows(job, rules, files, reports, resumption, has_tombstones=True)
         # A deletion that has failed meanwhile may have hidden rows at the source without reaching this node.
-        if self._peers.known[job.source.node_id].knows_deletions:
-            await self._copy_tombstones(job, reports)
+        knows_deletions = self._peers.known[job.source.node_id].knows_deletions
+        await self._take_over_awaited(job, await self._copy_tombstones(job, reports) if knows_deletions else ())
         await files.take_over_digests()
+
+    async def _take_over_awaited(self, job: CopyJob, awaited_by_source: Collection[int]) -> None:
+        """A copy lacks what its source lacks. A pull only adds the tombstones of one node."""
+
+        def choose(file: TombstoneFile) -> set[int]:
+            awaited = file.awaited if job.attempt == MERGE_ATTEMPT else awaited_by_source
+            return set(awaited) - {job.source.node_id, self._node_id}
+
+        await self._shards.deletions.change_awaited(job.shard.id, choose)
 
     def _may_trust_digests(self, rules: CopyRules) -> bool:
         """They prove nothing about a disk that may be an older image."""
         return rules.trusts_digests and not self._has_missed_a_start(self._store.latest())
 
-    async def _copy_tombstones(self, job: CopyJob, reports: CopyReports) -> None:
+    async def _copy_tombstones(self, job: CopyJob, reports: CopyReports) -> Collection[int]:
+        """Returns the ids of the nodes whose tombstones the source awaits."""
         source = Destination(job.source.node_id, job.source.host, job.ticket)
         with blaming_source(unless=TombstonesFirst):
-            tombstones = await self._peers.deletions.list_tombstones(source, TicketUse.EXPORT)
+            tombstones, awaited = await self._peers.deletions.list_with_gaps(source, TicketUse.EXPORT)
         if tombstones:
             await self._shards.deletions.add(job.shard.id, tombstones)
         if tombstones or reports.file_bytes:  # A file may have rows that only this node knows to be deleted.
             async for _ in self._shards.deletions.await_erasure(job.shard.id):
                 await reports.report_waiting()
+        return awaited
 
     async def _copy_rows(
         self,

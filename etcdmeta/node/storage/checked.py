@@ -104,7 +104,7 @@ class CheckedShard:
     # --- Its tombstones
 
     def tombstones(self) -> TombstoneFile:
-        """Returns them. Their damage is only reported, because a shard's only copy must take writes."""
+        """Returns them. Their damage is only reported, because a last copy must take further tombstones."""
         state = self.state
         if state.tombstones is None:
             state.tombstones = TombstoneFile(self.storage.folder, self.id)
@@ -129,7 +129,7 @@ class CheckedShard:
 
     def check(self) -> None:
         """Looks whether the shard is still there. Also records a shard that an older release has written."""
-        self.check_tombstones()
+        self.check_tombstones().note_in_record()
         if self.catalog.recorded.has(self.id):
             self.state.files.presence = Presence.UNOPENED
             self.open()
@@ -166,8 +166,15 @@ class CheckedShard:
             has_rows = False
         if has_rows and self.tombstones().is_erased:
             self.catalog.recorded.add(self.id)
+            self.tombstones().note_in_record()
 
     # --- Opening
+
+    def leave_uncreated(self) -> None:
+        """Lets reads find no rows in a shard that has no files, instead of creating it."""
+        files, catalog = self.state.files, self.catalog
+        if files.presence is Presence.UNOPENED and not (catalog.recorded.has(self.id) or self.id in catalog.list_ids()):
+            files.presence = Presence.UNCREATED
 
     def open(self) -> None:
         """Creates the shard, unless it has had rows."""
@@ -208,6 +215,8 @@ class CheckedShard:
 
     def _record(self) -> None:
         self.catalog.recorded.add(self.id)
+        if self.state.tombstones is not None:
+            self.state.tombstones.note_in_record()
         self.state.files.presence = Presence.HAS_ROWS
         self.catalog.note_change(self.id)  # A salvage fills the shard without this class, and ends here.
 
@@ -429,7 +438,7 @@ class CheckedShard:
         else:
             self.set_aside()
         self.begin_anew()
-        if self.tombstones().all:
+        if self.tombstones().all or self.tombstones().awaited:
             self.open_for_reading()  # Only a shard that the storage lists is handed over and dropped.
 
     def begin_anew(self) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
 from etcdmeta import clock
@@ -16,6 +16,7 @@ from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.erasure import REPEAT_SECONDS, Erasure, Step
+from etcdmeta.node.storage.tombstone_file import TombstoneFile
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.supervision import Supervisor
 
@@ -80,6 +81,23 @@ class LocalDeletions:
             await self._calls.run(Call("fsync", shard_id, Purpose.WRITE), add)
             if shard_id not in self._deferred_at:
                 self._start_erasure(shard_id)
+
+    async def load_tombstones(self, shard_id: int) -> TombstoneFile:
+        """Returns the file, only for reading its ``damage`` and ``awaited``. Only the first call takes a turn."""
+        shard = CheckedShard(self._catalog, shard_id)
+        return shard.known.tombstones or await self._calls.run(Call("stat", shard_id, Purpose.READ), shard.tombstones)
+
+    async def change_awaited(self, shard_id: int, choose: Callable[[TombstoneFile], Iterable[int]]) -> None:
+        """Replaces `TombstoneFile.awaited` durably. ``choose`` may be called twice, and must not block."""
+        shard = CheckedShard(self._catalog, shard_id)
+        known = await self.load_tombstones(shard_id)
+
+        def change() -> None:
+            file = shard.tombstones()
+            file.set_awaited(choose(file))
+
+        if set(choose(known)) != known.awaited:
+            await self._calls.run(Call("fsync", shard_id, Purpose.WRITE), change)
 
     # --- Erasing
 

@@ -21,7 +21,7 @@ class Presence(Enum):
 
     UNOPENED = auto()
     UNCREATED = auto()
-    """The shard has never had rows, and a read could not create it because the disk was full."""
+    """The shard has never had rows, and no read creates it: the disk was full, or another node pulls from it."""
     EMPTY = auto()
     """The shard is open, and may have no rows."""
     HAS_ROWS = auto()

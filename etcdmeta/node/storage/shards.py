@@ -50,6 +50,7 @@ from etcdmeta.node.storage.query_calls import QueryCalls
 from etcdmeta.node.storage.room import require_room
 from etcdmeta.node.storage.salvage import has_valid_rows, salvage
 from etcdmeta.node.storage.scan_end import ScanEnd
+from etcdmeta.node.storage.shard_state import Presence
 from etcdmeta.node.storage.slices import RangeSlices
 from etcdmeta.node.storage.whole_files import LocalFiles
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
@@ -218,6 +219,12 @@ class LocalShards:
         while step := await self._calls.run(call, partial(read_page, after)):
             after = step.reached
             yield step.rows or WORKING
+
+    async def leave_uncreated(self, shard_id: int) -> None:
+        """See `CheckedShard.leave_uncreated`."""
+        shard = self._shard(shard_id)
+        if shard.known.files.presence is Presence.UNOPENED:
+            await self._calls.run(_make_background_scan(shard_id), shard.leave_uncreated)
 
     def open_intact_rows(self, shard_id: int) -> IntactRows:
         """Begins a reading for `valid_pages`, `skipped_pages` and `intact_pages`."""

@@ -16,8 +16,10 @@ from etcdmeta.node.data.tombstones import Tombstone, decode_tombstone
 from etcdmeta.node.data.windows import TimeRange, unite_times
 from etcdmeta.replication.gate_file import READ_ERRORS
 from etcdmeta.replication.markers import MarkerFolder
+from etcdmeta.replication.stored_shards import StoredShards
 
 _FORMAT_VERSION = 1
+_HAS_TOMBSTONES = "tombstones"
 
 
 class _Counts(NamedTuple):
@@ -48,12 +50,15 @@ class TombstoneFile:
     """All methods block, need the shard's turn, and raise OSError.
 
     A second file has their `_Counts`. By it, the node also notices that the first is lost, or is an older one.
+    `note_in_record` shows the loss of both. A third file has ``awaited``.
     """
 
     def __init__(self, folder: Path, shard_id: int) -> None:
         self.all = TombstoneSet()
         self.damage = ""
         """Why tombstones may be missing. It stays, also after a restart, until `end_damage`."""
+        self.awaited: frozenset[int] = frozenset()
+        """The ids of the nodes that may have tombstones which this copy has lost. Any thread may read it."""
         self.adopted: AdoptedFiles | None = None
         """With None, the next erasure searches all times."""
         self._folder = folder
@@ -62,6 +67,7 @@ class TombstoneFile:
         self._later, self._later_at = TombstoneSet(), _Counts()
         self._content_checksum: int | None = None
         self.check()
+        self._load_awaited()
 
     @property
     def is_erased(self) -> bool:
@@ -108,6 +114,19 @@ class TombstoneFile:
         self._save([*self.all, *new], is_complete=not self.damage)
         self.all.update(new)
         self._save_erased(self._erased)
+        self.note_in_record()
+
+    def note_in_record(self) -> None:
+        """Lets the record of a shard with rows say that it has tombstones. It outlasts the loss of all other files."""
+        with suppress(OSError):  # A full disk must still be read.
+            if self.all and self._records.read(self._shard_id) != _HAS_TOMBSTONES:
+                self._records.add(self._shard_id, _HAS_TOMBSTONES)
+
+    def set_awaited(self, node_ids: Iterable[int]) -> None:
+        """Returns when that is durable."""
+        awaited = frozenset(node_ids)
+        if awaited != self.awaited:
+            self._save_awaited(awaited)
 
     def note_erased(self, tombstones: list[Tombstone]) -> None:
         """For an earlier result of `list_unerased`. It does not count if the erasure has had to begin again since."""
@@ -127,13 +146,26 @@ class TombstoneFile:
         self.adopted = None  # These files may be among those that are set aside now.
         if self.damage:
             self._save_erased(0)
+            self._save_awaited(self.awaited)
             self._save(list(self.all), is_complete=True)
             self.damage = ""
 
     def delete(self) -> None:
         self._markers.remove(self._shard_id)
-        self._path.with_suffix(".new").unlink(missing_ok=True)
-        self._path.unlink(missing_ok=True)
+        for path in self._path, self._awaited_path:
+            path.with_suffix(".new").unlink(missing_ok=True)
+            path.unlink(missing_ok=True)
+
+    def _save_awaited(self, awaited: frozenset[int]) -> None:
+        path = self._awaited_path
+        if awaited:
+            make_private_folder(path.parent)
+            sync_folder(self._folder)
+            with write_atomically(path, path.with_suffix(".new")) as file:
+                file.write(self._seal(" ".join(map(str, sorted(awaited))).encode()))
+        else:
+            MarkerFolder(path.parent).remove(self._shard_id)
+        self.awaited = awaited
 
     def _save(self, tombstones: Sequence[Tombstone], *, is_complete: bool) -> None:
         lines = [self._seal(tombstone.line) for tombstone in tombstones]
@@ -166,12 +198,31 @@ class TombstoneFile:
         try:
             self._load(self._path.read_bytes())
         except FileNotFoundError:
-            if self.all or self._markers.has(self._shard_id):
+            if self.all or self._markers.has(self._shard_id) or self._is_in_record():
                 self.damage = "its tombstones are missing"
         except OSError as error:
             if error.errno not in READ_ERRORS:
                 raise
             self.damage = "its tombstones cannot be read"
+
+    def _is_in_record(self) -> bool:
+        try:
+            return self._records.read(self._shard_id) == _HAS_TOMBSTONES
+        except OSError:
+            return False
+
+    def _load_awaited(self) -> None:
+        try:
+            text = self._unseal(self._awaited_path.read_bytes())
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            if error.errno not in READ_ERRORS:
+                raise
+            text = b""
+        self.awaited = frozenset(map(int, text.split()))
+        if not self.awaited:
+            self.damage = self.damage or "its list of nodes with further tombstones cannot be read"
 
     def _load(self, content: bytes) -> None:
         if zlib.crc32(content) == self._content_checksum:
@@ -206,6 +257,14 @@ class TombstoneFile:
     @property
     def _markers(self) -> MarkerFolder:
         return MarkerFolder(self._folder / "gate.erased")
+
+    @property
+    def _awaited_path(self) -> Path:
+        return self._folder / "gate.awaited" / str(self._shard_id)
+
+    @property
+    def _records(self) -> StoredShards:
+        return StoredShards(self._folder / "gate")
 
     def _make_last_line(self, count: int) -> bytes:
         return self._seal(b"format %d, count %d" % (_FORMAT_VERSION, count))

@@ -13,13 +13,13 @@ from etcdmeta.dataplane.wire.client import (
     relay,
 )
 from etcdmeta.dataplane.wire.encoding import receive_page
-from etcdmeta.errors import InvalidInput, PointsRefused, ShardUnavailable
+from etcdmeta.errors import PointsRefused, ShardUnavailable
 from etcdmeta.node.data.batches import Batch
 from etcdmeta.node.data.selection import Selection
 from etcdmeta.node.data.streams import Answering
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.data.tombstones import Tombstone, decode_tombstones, encode_tombstones
-from etcdmeta.node.owner.deletions import Inventory, TicketUse
+from etcdmeta.node.owner.deletions import Inventory, ListedTombstones, TicketUse
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.client import NodeClient
@@ -77,14 +77,18 @@ class DeletionPeers:
             await await_result(to, response, on_progress or ignore_progress)
 
     async def list_tombstones(self, owner: Destination, use: TicketUse) -> list[Tombstone]:
+        return (await self.list_with_gaps(owner, use)).tombstones
+
+    async def list_with_gaps(self, owner: Destination, use: TicketUse) -> ListedTombstones:
         if owner.node_id == self._node_id:
             with as_remote_errors():
-                return await self._own.deletions.list_tombstones(owner.ticket, use)
+                return await self._own.deletions.list_with_gaps(owner.ticket, use)
         async with self._client.request("GET", owner, encoding.LIST_TOMBSTONES_PATH, query=f"&use={use}") as response:
             page = await receive_page(response.content)
         try:
-            return await run_in_thread(decode_tombstones, page)
-        except InvalidInput:
+            awaited = frozenset(map(int, filter(None, response.headers.get(encoding.AWAITED_HEADER, "").split(","))))
+            return ListedTombstones(await run_in_thread(decode_tombstones, page), awaited)
+        except ValueError:
             raise ShardUnavailable(f"{owner.host} sent invalid tombstones") from None
 
     def await_erasure(self, owner: Destination) -> Answering:

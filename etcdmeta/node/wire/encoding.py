@@ -45,6 +45,8 @@ ERASURE_PATH = "/shard/await-erasure"
 DELETION_PATHS = (INVENTORY_PATH, EXTENT_PATH, ADD_TOMBSTONES_PATH, LIST_TOMBSTONES_PATH, ERASURE_PATH)
 DELETIONS_HEADER = "X-Knows-Deletions"
 """In each answer of a node that knows these paths."""
+AWAITED_HEADER = "X-Awaits-Tombstones-Of"
+"""In a list of tombstones: `ListedTombstones.awaited`, with commas between the ids."""
 HAS_TOMBSTONES = "has_tombstones"
 """A parameter of an export: the asker has fetched the shard's tombstones with the same ticket."""
 HAS_TOMBSTONES_QUERY = f"&{HAS_TOMBSTONES}=1"

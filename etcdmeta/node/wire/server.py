@@ -152,8 +152,9 @@ class NodeServer(NodePort[GuardedShards]):
 
     async def _list_tombstones(self, request: web.Request) -> web.StreamResponse:
         shards = await self._wait_for_shards()
-        tombstones = await shards.deletions.list_tombstones(get_ticket(request), _get_ticket_use(request))
-        return web.Response(body=frame(encode_tombstones(tombstones)))
+        tombstones, awaited = await shards.deletions.list_with_gaps(get_ticket(request), _get_ticket_use(request))
+        headers = {encoding.AWAITED_HEADER: ",".join(map(str, sorted(awaited)))} if awaited else None
+        return web.Response(body=frame(encode_tombstones(tombstones)), headers=headers)
 
     async def _await_erasure(self, request: web.Request) -> web.StreamResponse:
         shards = await self._wait_for_shards()
