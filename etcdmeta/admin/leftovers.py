@@ -9,11 +9,12 @@ from contextlib import suppress
 
 from etcdmeta.admin.operator import Operator
 from etcdmeta.admin.prepared import PreparedChange
+from etcdmeta.commands.base import Command
 from etcdmeta.commands.database import DropDatabase
 from etcdmeta.commands.group import DeleteShardGroup
 from etcdmeta.commands.group_maintenance import ExpireShardGroups
 from etcdmeta.commands.hold import ReleaseFiles
-from etcdmeta.commands.leftovers import DeleteLeftovers
+from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles
 from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.commands.plan import FinishPlan
 from etcdmeta.commands.policy import DropPolicy
@@ -22,13 +23,20 @@ from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.errors import Refused, WaitTimedOut
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import SECOND
-from etcdmeta.model.leftover_files_rules import Origin, find_leftovers, find_listed_leftovers, find_released
+from etcdmeta.model.leftover_files_rules import (
+    Origin,
+    find_last_copies,
+    find_leftovers,
+    find_listed_leftovers,
+    find_released,
+)
 from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import can_push
 from etcdmeta.report.hold_notices import describe_kept_files
+from etcdmeta.report.holders import find_unpulled_files
 from etcdmeta.report.leftover_files import LeftoverItem, make_leftover_items
-from etcdmeta.report.leftover_notices import find_stuck_files, name_shards
+from etcdmeta.report.leftover_notices import find_stuck_files, keeps_last_copies, name_shards
 from etcdmeta.report.parse import check_shard_id
 from etcdmeta.store import MetaStore
 from etcdmeta.store.ledger import HistoryEntry
@@ -73,9 +81,16 @@ def prepare_file_deletion(
     _require_unowned(snapshot, named, shards or ())
     late = _wait_for_lists(operator, node_ids)
     snapshot = store.latest()
-    chosen = _choose(snapshot, node_ids, shards)
-    commands = [
-        DeleteLeftovers(node_id=node_id, epoch=snapshot.position.epoch, shard_ids=tuple(sorted(files)), discard=discard)
+    chosen, epoch = _choose(snapshot, node_ids, shards), snapshot.position.epoch
+    commands: list[Command] = []
+    # A holder that is down cannot list its files, and the owners would await them for ever.
+    for node_id in dict.fromkeys(named) if discard and shards else ():
+        unpulled = find_unpulled_files(snapshot, node_id).intersection(shards or ())
+        for shard_id in sorted(unpulled.difference(chosen.get(node_id, ()))):
+            commands.append(DiscardShardFiles(shard_id=shard_id, node_id=node_id, epoch=epoch))
+            chosen.setdefault(node_id, {})[shard_id] = Origin.MOVED
+    commands += [
+        DeleteLeftovers(node_id=node_id, epoch=epoch, shard_ids=tuple(sorted(files)), discard=discard)
         for node_id, files in chosen.items()
     ]
     warnings = [*_describe_unreached(snapshot, node_ids, late), *(() if discard else _describe_stuck(snapshot, chosen))]
@@ -98,7 +113,9 @@ def _require_unowned(snapshot: Snapshot, node_ids: Sequence[int], shard_ids: Col
             )
 
 
-def _choose(snapshot: Snapshot, node_ids: Sequence[int], shards: Collection[int] | None) -> _Chosen:
+def _choose(
+    snapshot: Snapshot, node_ids: Sequence[int], shards: Collection[int] | None
+) -> dict[int, dict[int, Origin]]:
     wanted, chosen = None if shards is None else set(shards), {}
     for node_id in node_ids:
         listed = find_listed_leftovers(snapshot, node_id)
@@ -193,13 +210,15 @@ def _describe_extent(snapshot: Snapshot, chosen: _Chosen, discard: bool) -> str:
 
 
 def _split_moved(snapshot: Snapshot, chosen: _Chosen, discard: bool) -> tuple[set[int], set[int]]:
-    """The shards that still exist: those whose files are handed over, and those of which some are not."""
+    """The shards that still exist: those whose files stay until the owners have their points, and the others."""
     handed_over, unchecked = set(), set()
     for node_id, files in chosen.items():
         record = snapshot.leftovers(node_id)
         moved = {shard_id for shard_id, origin in files.items() if origin is Origin.MOVED}
         given_up = find_released(snapshot, node_id).union(record.discarded if record else ())
-        shared = moved - given_up if can_push(snapshot, node_id) and not discard else set()
+        shared = set() if discard or not keeps_last_copies(snapshot, node_id) else moved - given_up
+        if shared and not can_push(snapshot, node_id):
+            shared &= find_last_copies(snapshot, node_id)
         handed_over |= shared
         unchecked |= moved - shared
     return handed_over, unchecked

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping
-from functools import partial
+from dataclasses import replace
 
 from etcdmeta.admin.hints import names_cluster
 from etcdmeta.admin.maintenance import OnWait, wait_until_nothing_is_missing
 from etcdmeta.admin.operator import Operator
 from etcdmeta.admin.prepared import PreparedChange
+from etcdmeta.admin.pull_wait import PullWait
 from etcdmeta.admin.verification import verify_in_rounds
 from etcdmeta.commands.damage import AcceptDamage
 from etcdmeta.commands.shard import AssignOwner, BeginCopy, CancelCopy, RemoveOwner, SetOwnerStatus
@@ -18,10 +19,11 @@ from etcdmeta.model.catch_up import NoCatchUp, why_no_catch_up
 from etcdmeta.model.damage import must_step_back
 from etcdmeta.model.damaged_copies import find_shards_served_damaged
 from etcdmeta.model.doubted_shards import describe_pulling, list_pulling, warn_of_ended_doubts
+from etcdmeta.model.doubts import find_report, list_sources
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.health import is_copy_advancing
 from etcdmeta.model.leftover_files_rules import find_discarded, find_places
-from etcdmeta.model.moves import describe_down
+from etcdmeta.model.moves import describe_down, find_live_shard
 from etcdmeta.model.names import list_some, name_nodes, pluralize
 from etcdmeta.model.plans import Move
 from etcdmeta.model.snapshot import Snapshot
@@ -30,6 +32,7 @@ from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import choose_first_owners
 from etcdmeta.quoting import quote_text
+from etcdmeta.report.holders import find_doubts_after_losses
 from etcdmeta.report.node_advice import part_to_start
 from etcdmeta.report.plan_disks import find_space_warnings
 from etcdmeta.report.plan_review import describe_missing_agents, describe_shard_data
@@ -192,15 +195,9 @@ def prepare_damage_acceptance(store: MetaStore, shards: Collection[int] | None =
     causes = list_some(
         list(dict.fromkeys(f"n{owner.node_id}: {quote_text(owner.damage)}" for owner in chosen.values()))
     )
-    result = "this removes the damaged parts and merges all copies; points that no node has intact are lost"
-    if unable := find_owners_without_push(snapshot, chosen):
-        result = (
-            "this removes the damaged parts; their points can be lost even if another node has them, because "
-            f"the database on {name_nodes(unable)} cannot merge copies"
-        )
     question = (
-        f"the only serving copy of {describe_shard_data(snapshot, chosen)} is damaged ({causes}); {result}; "
-        f"{_EXTENT_OF_DAMAGE}"
+        f"the only serving copy of {describe_shard_data(snapshot, chosen)} is damaged ({causes}); this removes the "
+        f"damaged parts and merges all copies; points that no node has intact are lost; {_EXTENT_OF_DAMAGE}"
     )
     return PreparedChange(store, commands, question, warnings, together=_OWNERS_PER_TRANSACTION)
 
@@ -211,43 +208,69 @@ def find_accepted_damage(snapshot: Snapshot, shards: Collection[int] | None = No
     return [shard.id for shard in found if any(owner.damage_accepted for owner in shard.serving_owners(snapshot))]
 
 
+def find_unfinished_pulls(snapshot: Snapshot, shards: Collection[int] | None = None) -> set[int]:
+    """The ids of those of these shards, or of all, of which a copy is in doubt after a loss."""
+    found = set[int]().union(*find_doubts_after_losses(snapshot).values())
+    return found if shards is None else found.intersection(shards)
+
+
+@names_cluster
+def wait_for_pulls(
+    store: MetaStore, shards: Collection[int], *, timeout: float | None = None, on_wait: OnWait | None = None
+) -> dict[int, str]:
+    """Wait for the pulls after a loss, like `merge_after_damage`. Returns, by shard id, why some have not ended."""
+    pulls = PullWait(shards)
+    return pulls.find_problems(wait_until_nothing_is_missing(store, pulls.describe_awaited, timeout, on_wait))
+
+
 @names_cluster
 def merge_after_damage(
     store: MetaStore, shards: Collection[int], *, timeout: float | None = None, on_wait: OnWait | None = None
 ) -> VerificationResult:
-    """Wait until the owners have removed the damaged parts that were given up. Then bring all copies together.
+    """Wait until the damaged parts that were given up are removed, and the owners have pulled from all holders.
 
-    It also waits for the copies of these shards that make progress, such as the catch-up of another owner.
-    Returns the result of `verify_shards`, which names the shards that could not be merged. The wait ends early for
-    an owner that goes down. ``on_wait`` is called with the progress of each step.
+    It also waits for the copies of these shards that make progress, such as the catch-up of another owner. Where all
+    owners can push, it then verifies the shard, which brings the rows that no pull can. The result's ``problems`` name
+    the shards that could not be merged; all others are ``verified``. A node that is absent is not awaited, and a step
+    that keeps failing only for a minute. ``on_wait`` is called with the progress of each step.
     Raises `InvalidInput`, `ShardNotFound`, `WaitTimedOut`.
     """
     _check_shard_ids(shards)
-    operator = Operator(store, timeout)
+    operator, snapshot = Operator(store, timeout), require_cluster(store, store.snapshot())
+    only_by_pull = {shard_id for shard_id in shards if find_owners_without_push(snapshot, [shard_id])}
+    pulls = PullWait(shards, only_by_pull)
+
+    def describe_awaited(now: Snapshot) -> str:
+        return _describe_healing(shards, now) or pulls.describe_awaited(now)
 
     def wait_for_owners() -> Snapshot:
-        describe = partial(_describe_awaited, shards)
-        return wait_until_nothing_is_missing(store, describe, operator.seconds_left(), on_wait)
+        nonlocal snapshot
+        snapshot = wait_until_nothing_is_missing(store, describe_awaited, operator.seconds_left(), on_wait)
+        return snapshot
 
     def report(progress: VerificationProgress) -> None:
         if on_wait is not None:
             on_wait(progress.describe())
 
-    snapshot = wait_for_owners()
-    # The healed owner is a source again, so a copy that has waited for one can begin during the verification.
-    return verify_in_rounds(operator, snapshot, shards, read_after_round=wait_for_owners, report=report)
+    wait_for_owners()
+    stuck = {i for i in pulls.find_problems(snapshot) if not list_sources(snapshot, snapshot.shard(i))}
+    result = VerificationResult([], {}, [])
+    if pushed := set(shards) - only_by_pull - stuck:
+        # The healed owner is a source again, so a copy that has waited for one can begin during the verification.
+        result = verify_in_rounds(operator, snapshot, pushed, read_after_round=wait_for_owners, report=report)
+    deleted = {shard_id: "the shard was deleted" for shard_id in shards if not find_live_shard(snapshot, shard_id)}
+    problems = dict(sorted({**deleted, **result.problems, **pulls.find_problems(snapshot)}.items()))
+    return replace(result, verified=sorted(set(shards).difference(problems)), problems=problems)
 
 
-def _describe_awaited(shard_ids: Collection[int], snapshot: Snapshot) -> str:
+def _describe_healing(shard_ids: Collection[int], snapshot: Snapshot) -> str:
     shards = filter(None, map(snapshot.find_shard, shard_ids))
     waiting = {shard.id: owner for shard in shards for owner in shard.owners if _is_awaited(snapshot, shard, owner)}
     if not waiting:
         return ""
     if all(owner.status == OwnerStatus.COPYING for owner in waiting.values()):
         return f"an owner is still copying {describe_shard_data(snapshot, waiting)}"
-    text = f"the damaged parts of {describe_shard_data(snapshot, waiting)} are not removed yet"
-    problems = {f"n{owner.node_id}: {owner.healing_problem}" for owner in waiting.values() if owner.healing_problem}
-    return f"{text} ({list_some(sorted(problems))})" if problems else text
+    return f"the damaged parts of {describe_shard_data(snapshot, waiting)} are not removed yet"
 
 
 def _is_awaited(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> bool:
@@ -256,15 +279,16 @@ def _is_awaited(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> bool:
     A second damaged owner must step back, because nothing can be compared with it while it serves. Then it must remove
     its damaged parts, because it can send no rows meanwhile. Its copy begins directly after that, and a shard does not
     count as verified until a copy has ended. That holds for the copy of an undamaged owner, too.
+    A removal that has failed is left to `PullWait`, whose patience ends.
     """
     if snapshot.is_live(owner.node_id) is False:
         return False
-    if not owner.damage:
+    if not owner.damage or owner.status == OwnerStatus.COPYING:
         return is_copy_advancing(snapshot, shard, owner, time.time_ns())
+    if owner.healing_problem:
+        return False
     if owner.serves:
         return owner.damage_accepted or must_step_back(snapshot, shard, owner)
-    if owner.status == OwnerStatus.COPYING:
-        return bool(shard.intact_owners(snapshot))
     return why_no_catch_up(snapshot, shard, owner) is NoCatchUp.DAMAGED_PARTS
 
 
@@ -365,6 +389,8 @@ def _describe_forced_owner(snapshot: Snapshot, shard_id: int, node_id: int) -> s
     if owner is None or owner.status != OwnerStatus.FAILED:
         return ""
     text = f"this gives up the points of {describe_shard_data(snapshot, [shard_id])} that node {node_id} lacks"
+    if find_report(snapshot, node_id) is not None:
+        text += ", unless it can pull them from another node"
     if owner.source is not None:
         text += ": its copy was not finished, so any may be missing"
     elif owner.since:

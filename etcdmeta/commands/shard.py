@@ -31,6 +31,7 @@ from etcdmeta.errors import (
     TransitionRefused,
 )
 from etcdmeta.model.doubted_shards import describe_pulling, list_dependents, list_pulling, warn_of_ended_doubts
+from etcdmeta.model.doubts import find_report
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress, ShardOwner
 from etcdmeta.model.leftover_files_rules import describe_discarded, find_discarded
@@ -420,7 +421,9 @@ def _force_active(edit: ShardEdit, owner: ShardOwner, reason: str, *, force: boo
         edit.delete_progress(other)
         edit.set_status(other, OwnerStatus.FAILED, f"n{node_id} was forced to active, and may have other points")
         on_return = "save its files before a repair or a plan replaces them"
-        if can_push(edit.context.snapshot, other.node_id):
+        if find_report(edit.context.snapshot, node_id) is not None:
+            on_return = f"node {node_id} pulls its points"
+        elif can_push(edit.context.snapshot, other.node_id):
             on_return = f"`etcdmeta shard verify {shard.id}` brings the copies together"
         notices.append(
             f"node {other.node_id} fails at shard {shard.id}; if it returns, {on_return}"

@@ -137,7 +137,7 @@ class OwnerDetails(NamedTuple):
     is down because of its database. ``storage_problem``: the worst one that its node reports, unless the node is down.
     ``capabilities``: what its node can do now. ``misplaced``: its node does not match the policy's node selector.
 
-    For a copy in doubt on a node that is up, ``pulls_from`` and ``awaits`` are the sources and the absent owners of its
+    For a copy in doubt on a node that is up, ``pulls_from`` and ``awaits`` are the sources and the absent nodes of its
     `Doubt`. ``pull_problem``: why a pull of its node fails, if this copy must pull first.
     """
 
@@ -158,8 +158,13 @@ class OwnerDetails(NamedTuple):
 
     @property
     def is_in_doubt(self) -> bool:
-        """Also true if it serves, because it awaits only absent owners."""
+        """Also true if it serves, because it awaits only absent nodes."""
         return bool(self.pulls_from or self.awaits)
+
+    @property
+    def absent_holders(self) -> tuple[int, ...]:
+        """Those of ``awaits`` from which it must pull because of a loss."""
+        return tuple(node_id for node_id in self.awaits if node_id in self.record.holders)
 
     @property
     def impairment(self) -> Impairment | None:

@@ -140,6 +140,8 @@ def has_given_intact_rows(snapshot: Snapshot, node_id: int, shard_id: int) -> bo
         return False  # The owner that got the rows may have lost them.
     if snapshot.is_live(node_id) is False:
         return False  # The node has not seen what has become of the owners since.
+    if has_salvaged_leftovers(shard, node_id) and not awaits_pull(shard, node_id):
+        return True
     return any(batch.gave_intact_rows and shard_id in batch.shards for batch in record.batches)
 
 

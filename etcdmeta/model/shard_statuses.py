@@ -307,6 +307,7 @@ def evaluate_statuses(
 
     policies = {}
     members: defaultdict[Hashable, dict[PolicyName, ShardsByPattern]] = defaultdict(dict)
+    discarded = _find_discarding_nodes(snapshot)
     for (database_id, policy_id, is_deleted), patterns in index.sections.items():
         if snapshot.tables.policy(database_id, policy_id) is None or (is_deleted and not include_deleted):
             continue
@@ -320,7 +321,7 @@ def evaluate_statuses(
         by_age = {False: selected} if is_deleted else _split_by_age(view, selected, builder.now)
         for is_old, of_tier in by_age.items():
             unmatched = builder.find_unmatched(policy, is_old=is_old)
-            sure, doubted = (of_tier, {}) if is_deleted else _split_by_doubt(of_tier, builder.doubt_reports)
+            sure, doubted = (of_tier, {}) if is_deleted else _split_by_doubt(of_tier, builder.doubt_reports, discarded)
             for kind, of_kind in chain(kinds_with(unmatched).split(sure).items(), doubted.items()):
                 members[policy.replicas, is_deleted, is_old, unmatched, kind][database.name, policy.name] = of_kind
     kinds = _evaluate_kinds(snapshot, builder, policies, members.values())
@@ -342,23 +343,37 @@ def _split_by_age(policy: PolicyView, patterns: ShardsByPattern, now: int) -> di
     return {False: young, True: old}
 
 
+def _find_discarding_nodes(snapshot: Snapshot) -> Mapping[int, tuple[int, ...]]:
+    """By shard id, the nodes whose leftover files of it are discarded."""
+    found: dict[int, tuple[int, ...]] = {}
+    for record in filter(None, map(snapshot.leftovers, snapshot.tables.leftovers)):
+        for shard_id in record.discarded:
+            found[shard_id] = (*found.get(shard_id, ()), record.node_id)
+    return found
+
+
 def _split_by_doubt(
-    patterns: ShardsByPattern, reports: Mapping[int, DoubtReport]
+    patterns: ShardsByPattern, reports: Mapping[int, DoubtReport], discarded: Mapping[int, tuple[int, ...]]
 ) -> tuple[ShardsByPattern, Mapping[Hashable, ShardsByPattern]]:
-    """The shards without a copy in doubt, and the others by kind. These share their owners and their pulls."""
-    if not reports:
+    """The shards whose pattern says all about their doubts, and the others by kind.
+
+    These share their owners, their pulls after a crash, and the holders whose files are ``discarded``.
+    """
+    if not (reports or discarded):
         return patterns, {}
     sure = dict(patterns)
     doubted: dict[Hashable, ShardsByPattern] = {}
     for pattern, refs in patterns.items():
         own_reports = [reports[node_id] for node_id in nodes_of(pattern) if node_id in reports]
-        if not own_reports:
+        may_have_holders = not all(isinstance(owner, int) for owner in pattern)
+        given_up = discarded if may_have_holders else {}
+        if not (own_reports or given_up):
             continue
         by_pulls: defaultdict[Hashable, list[ShardRef]] = defaultdict(list)
         for ref in refs:
-            by_pulls[tuple([report.find_pulled(ref[2]) for report in own_reports])].append(ref)
+            by_pulls[given_up.get(ref[2]), *[report.find_pulled(ref[2]) for report in own_reports]].append(ref)
         del sure[pattern]
-        if unreported := by_pulls.pop((None,) * len(own_reports), None):
+        if unreported := by_pulls.pop((None,) * (1 + len(own_reports)), None):
             sure[pattern] = unreported
         doubted |= {(IN_DOUBT, pattern, pulls): {pattern: alike} for pulls, alike in by_pulls.items()}
     return sure, doubted

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from etcdmeta.model.damage import DELETED_FOR_SIZE
+from etcdmeta.model.doubts import find_report
 from etcdmeta.model.health import (
     NodeAvailability,
     OwnerDetails,
@@ -12,7 +13,7 @@ from etcdmeta.model.health import (
 )
 from etcdmeta.model.moves import PlannedMove
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.start_counts import can_push, find_owners_without_push
+from etcdmeta.model.start_counts import can_push
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.copy_advice import cancel_copy, list_serving_owners
@@ -43,11 +44,18 @@ def give_up_data(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Planne
     forced = force_best_copy(snapshot, status, "if its files are usable")
     is_damaged = all(owner.record.damage for owner in status.owners)
     state = "Every copy is damaged, and none can heal" if is_damaged else "No owner has a complete copy"
+    timeline = Advice(f"etcdmeta shard timeline {status.shard_id}", "shows which nodes had the data")
+    if all(find_report(snapshot, node.id) for node in snapshot.nodes()):
+        remark = f"{state}."
+        otherwise = f"{'Otherwise begin' if forced else 'Begin'} with an empty owner, which pulls what is left:"
+    else:
+        remark = f"{state}. Save the files that are left."
+        otherwise = "Otherwise give all its data up:" if forced else "Then give the data up:"
     return [
-        Advice(f"etcdmeta shard timeline {status.shard_id}", "shows which nodes had the data"),
-        Advice(remark=f"{state}. Save the files that are left."),
+        timeline,
+        Advice(remark=remark),
         *forced,
-        Advice(remark="Otherwise give all its data up:" if forced else "Then give the data up:"),
+        Advice(remark=otherwise),
         *(Advice(cancel_copy(status, owner, plans).command) for owner in status.owners),
         Advice(f"etcdmeta shard repair {status.shard_id}", "assigns an empty owner"),
     ]
@@ -62,23 +70,15 @@ def is_served_only_damaged(status: ShardStatus) -> bool:
 def advise_on_last_damaged_copy(snapshot: Snapshot, status: ShardStatus) -> list[Advice]:
     serving = [owner for owner in status.owners if owner.record.serves]
     repair = f"etcdmeta shard repair {status.shard_id}"
-    can_merge = _can_merge(snapshot, status)
     if not any(owner.is_up for owner in serving):
         node = f"n{serving[0].node_id}"
         forced = force_best_copy(snapshot, status, f"only if the data of {node} is gone for good")
-        lost = "what no copy has intact" if can_merge else "the damaged parts"
-        return [Advice(repair, f"when {node} is back; gives up {lost}"), *forced]
-    last_step = "merges all copies" if can_merge else "serves what is left"
+        return [Advice(repair, f"when {node} is back; gives up what no copy has intact"), *forced]
     if any(owner.healing_problem for owner in serving):
-        return [Advice(repair, f"once that cause is removed; {last_step}")]
+        return [Advice(repair, "once that cause is removed; merges all copies")]
     if any(owner.record.damage_accepted for owner in serving):
-        return [Advice(repair, f"the loss is accepted; waits, then {last_step}")]
-    lost = "what none has intact" if can_merge else "the damaged parts"
-    return [Advice(repair, f"{last_step}; gives up {lost}")]
-
-
-def _can_merge(snapshot: Snapshot, status: ShardStatus) -> bool:
-    return not find_owners_without_push(snapshot, [status.shard_id])
+        return [Advice(repair, "the loss is accepted; waits, then merges all copies")]
+    return [Advice(repair, "merges all copies; gives up what none has intact")]
 
 
 def advise_on_unreachable_intact_copies(snapshot: Snapshot, status: ShardStatus) -> list[Advice]:
@@ -108,8 +108,10 @@ def force_best_copy(snapshot: Snapshot, status: ShardStatus, condition: str) -> 
         return []
     best = max(failed, key=rank).record
     command = f"etcdmeta shard set-status {status.shard_id} {best.node_id} active --force --reason 'best copy left'"
-    lost = f"the points that n{best.node_id} lacks" + ", and its damaged ones" * bool(best.damage)
-    advice = [Advice(command, f"{condition}; gives up {lost}")]
-    if any(can_push(snapshot, owner.node_id) for owner in status.owners if owner.node_id != best.node_id):
+    will_pull = find_report(snapshot, best.node_id) is not None
+    lost = f"the points that n{best.node_id} lacks" + " and cannot pull" * will_pull
+    advice = [Advice(command, f"{condition}; gives up {lost}" + ", and its damaged ones" * bool(best.damage))]
+    others = (owner for owner in status.owners if owner.node_id != best.node_id)
+    if not will_pull and any(can_push(snapshot, owner.node_id) for owner in others):
         advice.append(Advice(f"etcdmeta shard verify {status.shard_id}", "afterwards; brings the copies together"))
     return advice

@@ -12,6 +12,7 @@ from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.advice import Advice
+from etcdmeta.report.holders import find_unpulled_files
 from etcdmeta.report.leftover_notices import find_hand_over_warnings, find_stuck_files, name_shards
 
 _REPEAT_DELETIONS = (
@@ -74,12 +75,17 @@ def describe_removed_files(snapshot: Snapshot, node_ids: Collection[int]) -> lis
             )
         elif snapshot.is_held and by_node.get(node_id, ()) is None:
             warnings.append(f"node {node_id} has not reported its files since the restore: it may have the only copies")
-        if stuck := [shard_id for ids in find_stuck_files(snapshot, node_id).values() for shard_id in ids]:
+        if unpulled := find_unpulled_files(snapshot, node_id):
+            warnings.append(
+                f"the owners of {name_shards(unpulled)} have not pulled from node {node_id} since a loss: its removal "
+                f"gives up the points that only it has; first see `etcdmeta shard explain {min(unpulled)}`"
+            )
+        if stuck := set[int]().union(*find_stuck_files(snapshot, node_id).values()) - unpulled:
             warnings.append(
                 f"node {node_id} could not hand over its files of {name_shards(stuck)}, which may have the only copy "
                 "of points; a removed node does not try again; see `etcdmeta cluster files`"
             )
-        if last_copies := find_last_copies(snapshot, node_id).difference(stuck):
+        if last_copies := find_last_copies(snapshot, node_id).difference(stuck, unpulled):
             warnings.append(
                 f"node {node_id} may have the last copy of points of {name_shards(last_copies)}, and a removed node "
                 f"hands nothing over; first see `etcdmeta shard explain {min(last_copies)}`"

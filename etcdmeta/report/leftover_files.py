@@ -10,6 +10,7 @@ from etcdmeta.model.leftover_files_rules import Origin, ShardPlace, find_origin,
 from etcdmeta.model.names import format_policy, list_some
 from etcdmeta.model.size_totals import SizeTotal
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.start_counts import can_push
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.leftover_notices import DELETE_FILES, format_delete_command
@@ -27,7 +28,7 @@ class LeftoverItem(Item):
     - ``deleteAt``: when the last of their grace periods ends, by the node's clock. Null if the node keeps files until
       an operator deletes them, or if the period has not begun, because the deleted group is not pruned yet.
     - ``due``: an operator has ended the grace period. ``discarded``: they need no hand-over.
-    - ``problem``: why they cannot be handed over, and so stay.
+    - ``problem``: why they stay, although their grace period is over or they must be handed over.
     - ``sizeBytes``: what they take on the node's disk, as last reported; null if that is unknown for any of the shards.
       ``minSizeBytes``: the sum of those that are known.
     """
@@ -108,7 +109,7 @@ def make_leftover_rows(snapshot: Snapshot, node_id: int, items: list[LeftoverIte
 def _describe_fate(snapshot: Snapshot, node_id: int, item: LeftoverItem) -> str:
     record = snapshot.leftovers(node_id)
     if item.problem:
-        return "after a hand-over"
+        return "after a hand-over" if can_push(snapshot, node_id) else "when not needed"
     if snapshot.is_live(node_id) is False:
         return "node is down"
     if item.due:

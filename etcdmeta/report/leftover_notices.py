@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from etcdmeta.model.disks import DiskLevel
+from etcdmeta.model.doubts import find_report
 from etcdmeta.model.durations import SECOND, Duration
 from etcdmeta.model.entities import Node, ShardGroup
 from etcdmeta.model.health import format_seconds
@@ -24,6 +25,7 @@ from etcdmeta.model.start_counts import can_push
 from etcdmeta.model.states import NodeState
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.disks import find_disks_above, name_disks
+from etcdmeta.report.holders import find_unpulled_files
 from etcdmeta.report.text import format_time_to_second
 
 ShardsByNode = Mapping[int, Collection[int]]
@@ -77,10 +79,17 @@ def describe_moved_files(snapshot: Snapshot, files: ShardsByNode, *, is_done: bo
     command = format_delete_command(files)
     if not is_done:
         return _describe(snapshot, files, _describe_wait_for_move, f"`{command}`", when="sooner")
-    sharing = {node_id: shard_ids for node_id, shard_ids in files.items() if can_push(snapshot, node_id)}
-    if any(_lacks_other_owner(snapshot, node_id, shard_ids) for node_id, shard_ids in sharing.items()):
+    careful = {node_id: shard_ids for node_id, shard_ids in files.items() if keeps_last_copies(snapshot, node_id)}
+    if any(_lacks_other_owner(snapshot, node_id, shard_ids) for node_id, shard_ids in careful.items()):
         return _describe(snapshot, files, _describe_wait_for_owner, f"`{command} --discard`")
+    if any(not find_unpulled_files(snapshot, node_id).isdisjoint(ids) for node_id, ids in careful.items()):
+        return _describe(snapshot, files, _describe_wait_for_pull, f"`{command} --discard`")
     return _describe(snapshot, files, _describe_grace_from_now, f"`{command}`")
+
+
+def keeps_last_copies(snapshot: Snapshot, node_id: int) -> bool:
+    """Whether the node keeps leftover files that the owners may need. With 0.7.0, only one that can push does."""
+    return can_push(snapshot, node_id) or find_report(snapshot, node_id) is not None
 
 
 def describe_dropped_shard(snapshot: Snapshot, shard_id: int) -> str:
@@ -98,6 +107,7 @@ def describe_files_of_removed_node(snapshot: Snapshot, node_id: int, moved: Iter
     host = snapshot.node(node_id).host
     text = f"all files of node {node_id} stay on its machine ({host}), because a removed node deletes nothing"
     last_copies = find_last_copies(snapshot, node_id, unlisted).union(*find_stuck_files(snapshot, node_id).values())
+    last_copies |= find_unpulled_files(snapshot, node_id)
     if last_copies:
         return f"{text}; keep them, because they may have the last copy of points of {name_shards(last_copies)}"
     # Nobody may have noticed yet that the copy on a new owner is damaged.
@@ -263,6 +273,10 @@ def _describe_wait_for_owner(snapshot: Snapshot, node_ids: Collection[int]) -> s
     return f"{grace}, and for as long as no owner serves the shard and can take their points"
 
 
+def _describe_wait_for_pull(snapshot: Snapshot, node_ids: Collection[int]) -> str:
+    return f"{_describe_grace_from_now(snapshot, node_ids)}, and until the owners have pulled their points"
+
+
 def _find_files_of_groups(snapshot: Snapshot, group_ids: Iterable[int]) -> ShardsByNode:
     files: dict[int, list[int]] = defaultdict(list)
     for group_id in group_ids:
@@ -283,11 +297,11 @@ def _find_removed_subjects(snapshot: Snapshot, plan: MovePlan) -> Iterator[Node]
 
 
 def _lacks_other_owner(snapshot: Snapshot, node_id: int, shard_ids: Iterable[int]) -> bool:
-    """Whether one of the shards will still exist without this node, but have no serving owner."""
+    """Whether one of the shards will still exist without this node, but have no intact owner."""
     for group, shard in filter(None, (find_live_shard(snapshot, shard_id) for shard_id in shard_ids)):
         # A group is deleted together with its last owner.
         group_stays = any(o.node_id != node_id or each.id != shard.id for each in group.shards for o in each.owners)
-        if group_stays and all(owner.node_id == node_id for owner in shard.serving_owners()):
+        if group_stays and all(owner.node_id == node_id for owner in shard.intact_owners()):
             return True
     return False
 

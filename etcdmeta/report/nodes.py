@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cache
 from itertools import starmap
 from typing import TYPE_CHECKING
@@ -22,6 +22,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.report.busy_nodes import find_busy_troubles, list_busy_nodes
 from etcdmeta.report.disks import ABOVE_HIGH, ABOVE_LOW, HIGH, LOW, format_disk_cell, name_level, percent_used
+from etcdmeta.report.holders import find_doubts_after_losses
 from etcdmeta.report.items import Id, Item, Time
 from etcdmeta.report.listing import MAGENTA, RED, Column, Listing
 from etcdmeta.report.node_problems import NodeProblemItem, make_problem_items
@@ -53,7 +54,7 @@ class NodeItem(Item, kind="NodeList", plural="nodes"):
     - ``usesGate``: whether its database follows the protocol that loses no points while shards move.
     - ``maintenanceUntil``, ``maintenanceReason``: null unless a maintenance period is running.
     - ``damagedShards``: at how many of its shards the node has found damage that has not healed yet.
-    - ``shardsInDoubt``: how many of its copies it reports as in doubt; 0 while it is down.
+    - ``shardsInDoubt``: how many of its copies are in doubt; 0 while it is down.
     - ``storageProblems``: a missing, unwritable or full disk, or a storage that hangs or fails; the worst first.
     - ``weight``: its share of the shards is in proportion to this number.
     - ``diskUsedPercent``: how full the disk with its shards is, rounded up. ``diskLevel``: below-low, above-low (the
@@ -125,7 +126,11 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
     """Return a listing of nodes, for all formats. ``is_current``: False if the snapshot no longer follows etcd."""
     now, owners = time.time_ns(), snapshot.owner_counts()
     damaged = count_damaged_copies(snapshot)
-    items = [make_node_item(snapshot, node, now, owners.get(node.id, 0), damaged[node.id]) for node in nodes]
+    after_loss = find_doubts_after_losses(snapshot)
+    items = [
+        make_node_item(snapshot, node, now, owners.get(node.id, 0), damaged[node.id], after_loss.get(node.id, ()))
+        for node in nodes
+    ]
     listed = {item.id for item in items}
     busy = [node for node in list_busy_nodes(snapshot) if node.node_id in listed]
     return Listing(
@@ -199,10 +204,13 @@ def _format_lag(snapshot: Snapshot, item: NodeItem) -> str:
     return "current" if item.cache_age_seconds == 0 else "behind"
 
 
-def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damaged: int = 0) -> NodeItem:
+def make_node_item(
+    snapshot: Snapshot, node: Node, now: int, owners: int, damaged: int = 0, after_loss: Collection[int] = ()
+) -> NodeItem:
     """Return a node in the format of the JSON output.
 
     ``now``: nanoseconds. ``owners``: its number of shards. ``damaged``: how many of them are damaged there.
+    ``after_loss``: the ids of those that are in doubt there after a loss.
     """
     live = snapshot.is_live(node.id)
     liveness = None if node.state == NodeState.REMOVED else snapshot.liveness(node.id)
@@ -215,7 +223,7 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damage
         down_since=snapshot.down_since(node.id),
         owners=owners,
         damaged_shards=damaged,
-        shards_in_doubt=_count_doubts(snapshot, node.id, owners),
+        shards_in_doubt=_count_doubts(snapshot, node.id, owners, after_loss),
         impairments=capabilities.impairments if capabilities.is_up else (),
         unreached_by=snapshot.unreached_by(node.id) if capabilities.is_up else (),
         weight=weight_of(node),
@@ -261,11 +269,11 @@ def make_node_item(snapshot: Snapshot, node: Node, now: int, owners: int, damage
     )
 
 
-def _count_doubts(snapshot: Snapshot, node_id: int, owners: int) -> int:
+def _count_doubts(snapshot: Snapshot, node_id: int, owners: int, after_loss: Collection[int]) -> int:
     report = None if snapshot.is_live(node_id) is False else find_report(snapshot, node_id)
     if report is None:
         return 0
-    return owners if report.has_all_shards else len(report.shards)
+    return owners if report.has_all_shards else len({*report.shards, *after_loss})
 
 
 def format_node_state(item: NodeItem, *, is_silent: bool = False) -> str:

@@ -29,7 +29,7 @@ from etcdmeta.report.data_loss_advice import (
     is_served_only_damaged,
     was_deleted_for_size,
 )
-from etcdmeta.report.doubt_advice import advise_on_pulls
+from etcdmeta.report.doubt_advice import advise_on_absent_holders, advise_on_pulls, list_absent_holders
 from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
 from etcdmeta.report.misplaced import advise_on_misplaced_shard
 from etcdmeta.report.node_advice import advise_on_down_nodes, rank_down_nodes
@@ -50,7 +50,7 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
     targets = find_target_nodes(snapshot)
 
     # First come the steps that lose no points.
-    advice = advise_on_owners(snapshot, [status], list_down_owners(status), now)
+    advice = advise_on_owners(snapshot, [status], list_needed_down_nodes(snapshot, status), now)
     if pulls := advise_on_pulls([status], len(status.owners)):
         return advice + pulls  # What else it needs shows afterwards.
     advice += advise_on_catching_up(snapshot, [(status, 1)], len(status.owners))
@@ -75,6 +75,7 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         advice += wait_for_copies(status)
         advice += _advise_on_draining_owners(snapshot, status, targets)
         advice += advise_on_misplaced_shard(snapshot, status, now)
+    advice += advise_on_absent_holders(snapshot, status)
 
     if advice or status.health is Health.OK:
         return advice
@@ -85,8 +86,9 @@ def advise_on_owners(
     snapshot: Snapshot, statuses: Sequence[ShardStatus], down_ids: list[int], now: int, max_nodes: int = 3
 ) -> list[Advice]:
     """Return how to start these nodes, and to mend the owners that have an impairment; the most helpful node first."""
-    owners = (owner for status, _ in count_kinds(statuses) if not status.is_deleted for owner in status.owners)
-    impaired = {owner.node_id for owner in owners if owner.impairment}
+    samples = [status for status, _ in count_kinds(statuses) if not status.is_deleted]
+    impaired = {owner.node_id for status in samples for owner in status.owners if owner.impairment}
+    impaired.update(i for status in samples for i in list_absent_holders(status) if snapshot.capabilities(i).impairment)
     ranked = rank_down_nodes(statuses, [*down_ids, *sorted(impaired)])
     start = advise_on_down_nodes(snapshot, [node for node in ranked if node not in impaired], now, max_nodes)
     mend = advise_on_impaired_nodes(snapshot, [node for node in ranked if node in impaired], now, max_nodes)
@@ -212,6 +214,12 @@ def is_repairable(status: ShardStatus, targets: set[int]) -> bool:
 
 def list_down_owners(status: ShardStatus) -> list[int]:
     return [owner.node_id for owner in status.owners if owner.availability is NodeAvailability.DOWN]
+
+
+def list_needed_down_nodes(snapshot: Snapshot, status: ShardStatus) -> list[int]:
+    """The owners that are down, and the former ones from which an owner must pull."""
+    holders = [node_id for node_id in list_absent_holders(status) if snapshot.is_live(node_id) is False]
+    return list(dict.fromkeys([*list_down_owners(status), *holders]))
 
 
 def list_unreachable_owners(status: ShardStatus) -> list[int]:

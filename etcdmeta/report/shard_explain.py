@@ -38,7 +38,7 @@ from etcdmeta.model.health import (
     shown_status,
 )
 from etcdmeta.model.moves import MoveState, PlannedMove, find_active_moves
-from etcdmeta.model.names import format_policy, format_size, pluralize
+from etcdmeta.model.names import format_policy, format_size, name_nodes, pluralize
 from etcdmeta.model.plans import PlanState, name_kind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
@@ -231,7 +231,7 @@ def explain_shard(
                 owner.node_id,
                 _describe_owner(owner, now),
                 [
-                    *explain_doubt(owner),
+                    *explain_doubt(snapshot, shard.id, owner),
                     *_explain_no_catch_up(snapshot, owner, status),
                     *_find_copy_obstacles(owner, status, now),
                 ],
@@ -343,7 +343,7 @@ def _list_serving_rules(status: ShardStatus) -> Iterator[str]:
     if any(owner.condition == DAMAGED for owner in status.owners):
         yield "A damaged owner does not count."
     if any(owner.is_in_doubt for owner in status.owners):
-        yield "A copy in doubt makes it degraded, and does not count while it must pull from a live owner."
+        yield "A copy in doubt makes it degraded, and does not count while it must pull from a live node."
     if list_unreachable_owners(status):
         yield "One that other nodes cannot reach does not serve it."
     problems = [owner.storage_problem for owner in status.owners if owner.storage_problem]
@@ -556,7 +556,10 @@ def _describe_change(before: ShardOwner | None, after: ShardOwner | None, cause:
         return f"{shown_status(before)} → {_describe_status(after)}{forced}"
     if before.attempt != after.attempt:
         return f"again {_describe_status(after)}"
-    return ""
+    if added := set(after.holders).difference(before.holders):
+        return f"must pull from {name_nodes(added)}"
+    ended = set(before.holders).difference(after.holders)
+    return f"no longer awaits the points of {name_nodes(ended)}" if ended else ""
 
 
 # --- The history of a shard, as far as the ledger and etcd still know it

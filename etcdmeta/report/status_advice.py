@@ -24,7 +24,7 @@ from etcdmeta.report.advice import (
     without_repeats,
 )
 from etcdmeta.report.copy_advice import advise_on_catching_up, advise_on_missing_space, cancel_copy
-from etcdmeta.report.doubt_advice import advise_on_pulls
+from etcdmeta.report.doubt_advice import advise_on_pulls, list_absent_holders
 from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.idle_nodes import advise_on_idle_nodes, find_idle_nodes
 from etcdmeta.report.misplaced import advise_on_misplaced, are_matching_targets_in_shared_zone
@@ -35,7 +35,7 @@ from etcdmeta.report.shard_advice import (
     is_left_to_service,
     is_repairable,
     lacks_nodes,
-    list_down_owners,
+    list_needed_down_nodes,
     list_unreachable_owners,
 )
 from etcdmeta.report.trouble_kinds import TroubleKind
@@ -55,6 +55,7 @@ def advise_on_status(facts: Facts, troubles: Sequence[Trouble], max_nodes: int) 
         advice += advise_on_shards(snapshot, statuses, now, filtered=facts.filtered, max_nodes=max_nodes)
     owners = (owner for status, _ in statuses.kinds() if status.health is not Health.OK for owner in status.owners)
     named = {owner.node_id for owner in owners if owner.impairment or not owner.is_up}
+    named.update(node_id for status, _ in statuses.kinds() for node_id in list_absent_holders(status))
     others = [_shorten_steps(trouble) for trouble in counted if named.isdisjoint(trouble.node_ids)]
     advice += list_steps(others, screen=SEE_SHARDS.command)
     if not (counted or facts.filtered):
@@ -95,7 +96,7 @@ def advise_on_shards(
     if samples[0].health is Health.UNKNOWN:
         return [CHECK_ETCD]
     unhealthy = [(status, number) for status, number in counted if status.health is not Health.OK]
-    down = sorted({node for status, _ in unhealthy for node in list_down_owners(status)})
+    down = sorted({node for status, _ in unhealthy for node in list_needed_down_nodes(snapshot, status)})
 
     advice = advise_on_owners(snapshot, statuses, down, now, max_nodes)
     if not down and not filtered:

@@ -8,6 +8,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
+from etcdmeta.model.doubts import find_doubt_after_loss
 from etcdmeta.model.health import OwnerDetails, ShardStatus, ShardStatusBuilder
 from etcdmeta.model.moves import describe_down
 from etcdmeta.model.names import name_nodes, pluralize
@@ -17,6 +18,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.quoting import quote_text
 from etcdmeta.report.etcd_alarms import find_alarm_troubles
+from etcdmeta.report.holders import list_shards_with_holders
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.stop_reports import Reporters, find_cut_off_reporters, find_reports_against_stop
@@ -118,6 +120,7 @@ def check_stop(
 
     at_risk = find_short(node_ids)
     reasons = [*_find_doubts(snapshot, alarms), *_describe_risks(at_risk, node_ids, reports)]
+    reasons += _describe_running_pulls(snapshot, node_ids)
     if owned and (cut_off := find_cut_off_reporters(snapshot, reports)):
         reasons.append(
             f"{name_nodes(cut_off)} cannot reach many nodes, so any copy may be affected; see `etcdmeta health`"
@@ -190,6 +193,20 @@ def _find_doubts(snapshot: Snapshot, alarms: Collection[str]) -> Iterator[str]:
         yield "after a restore, copies may lack points until the cluster is released; see `etcdmeta health`"
     if snapshot.unreadable:
         yield f"{pluralize(len(snapshot.unreadable), 'record')} cannot be decoded; see `etcdmeta shard status`"
+
+
+def _describe_running_pulls(snapshot: Snapshot, node_ids: Collection[int]) -> Iterator[str]:
+    """After a loss, an owner serves without the points of a holder that is down, also of one that owns nothing."""
+    needed: dict[int, set[int]] = {}
+    for shard in list_shards_with_holders(snapshot):
+        doubts = filter(None, (find_doubt_after_loss(snapshot, shard, owner) for owner in shard.serving_owners()))
+        if holders := {node_id for doubt in doubts for node_id in doubt.sources if node_id in node_ids}:
+            needed[shard.id] = holders
+    if needed:
+        yield (
+            f"{pluralize(len(needed), 'shard')}: after a loss, an owner must still pull from "
+            f"{name_nodes(set[int]().union(*needed.values()))}; see `etcdmeta shard explain {min(needed)}`"
+        )
 
 
 def _describe_risks(at_risk: ShardStatuses, node_ids: Collection[int], reports: Reporters) -> Iterator[str]:

@@ -79,7 +79,7 @@ def test_a_merge_waits_for_a_copy_until_it_stalls_or_lacks_space(store, silent_f
     store.execute(BeginCatchUp(shard_id=1, source=1, target=2))
     result = merge_after_damage(store, [1], timeout=TIMEOUT / 2, on_wait=halt_the_copy)
     assert len(awaited) == 1
-    assert list(result.problems) == [1]
+    assert result.is_complete  # The serving owner lacks nothing.
 
 
 @pytest.mark.long
@@ -173,7 +173,7 @@ def test_a_repair_merges_what_is_left_of_all_copies(etcd_cluster, etcd_prefix, e
         assert etcd_cli("shard", "wait", str(shard.id)).code == 0
         assert last.storage.times(shard.id) == away.storage.times(shard.id)
         explanation = etcd_cli("shard", "explain", str(shard.id)).out
-        for words in ("active → damaged", "the loss was accepted", "damaged → active", "30 rows that it lacked"):
+        for words in ("active → damaged", "the loss was accepted", "damaged → active", "no longer awaits the points"):
             assert words in explanation
         for subject in (f"--shard {shard.id}", f"--node {last.node_id}", f"--node {away.node_id}"):
-            assert "lacked 30 rows" in etcd_cli("history", *subject.split()).out, subject
+            assert "no longer awaits" in etcd_cli("history", *subject.split()).out, subject

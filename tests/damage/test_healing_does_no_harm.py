@@ -20,6 +20,7 @@ from etcdmeta.records import keys
 from etcdmeta.records.transaction import Put, Transaction
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
+from etcdmeta.replication.tickets import PULL_ANY_TOKEN
 from etcdmeta.store.ledger import encode_void
 from etcdmeta.store.operations import Operation
 from tests.damage import faults
@@ -247,10 +248,11 @@ def test_two_copies_without_checksums_that_are_damaged_in_other_places_lose_noth
 
 @pytest.fixture
 def may_copy(monkeypatch):
-    """Copies transfer nothing until this event is set."""
+    """Copies transfer nothing until this event is set. The pulls after a loss pass."""
 
     async def copy_later(transfer, job):
-        await asyncio.to_thread(event.wait, TIMEOUT)
+        if job.ticket.token != PULL_ANY_TOKEN:
+            await asyncio.to_thread(event.wait, TIMEOUT)
         await copy(transfer, job)
 
     event, copy = threading.Event(), RowTransfer.copy

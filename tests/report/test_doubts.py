@@ -11,10 +11,14 @@ from etcdmeta.model.catch_up import find_backlog, find_catch_up_obstacle, why_no
 from etcdmeta.model.damage import may_salvage, must_step_back
 from etcdmeta.model.doubted_shards import warn_of_ended_doubts
 from etcdmeta.model.health import count_writers
+from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.moves import MoveStep, allowed_sources, assess_move
 from etcdmeta.model.plans import Move, PlanKind, PlanState
 from etcdmeta.model.retargeting import find_retargeting
 from etcdmeta.placement.layout import PlanDraft
+from etcdmeta.records import keys
+from etcdmeta.report.hold_notices import describe_removed_files
+from etcdmeta.report.leftover_notices import describe_files_of_removed_node
 from etcdmeta.report.nodes import format_node_state, make_node_listing
 from etcdmeta.report.plan_review import review_plan
 from etcdmeta.report.shard_json import make_status_listing
@@ -205,3 +209,42 @@ def test_a_copy_that_must_pull_is_an_obstacle_to_verification():
     snapshot = gated(owner(1), owner(2)).doubt(2, 1).snapshot()
     (shard,) = read_shards(snapshot.tables.groups[1])
     assert find_obstacle(snapshot, shard) == "shard 1 is in doubt on n2, which must pull first"
+
+
+# --- After a loss
+
+
+def after_loss(*others, **options):
+    """Node 1 must pull from node 3."""
+    return gated(owner(1, holders=(3,)), owner(2), *others, **options).doubt(1)
+
+
+DISCARD = "cluster delete-files 3 --shard 1 --discard"
+
+
+def test_a_former_owner_that_is_down_degrades_the_shard_until_its_files_are_discarded():
+    cluster = after_loss(down=3)
+    assert suggest(cluster) == (BY_HAND, "node show 3", "node remove 3", DISCARD)
+    (said,) = explain(cluster).owners[0].waits_for
+    assert ("loss" in said, "crash" in said, "node 3 is down" in said) == (True, False, True)
+    (item,) = make_node_listing(cluster.snapshot(), [cluster.snapshot().node(1)]).items
+    assert item.shards_in_doubt == 1
+
+    cluster.group(2, ("db", "p"), "2026-11-16", {shard_id: [owner(1, holders=(3,)), owner(2)] for shard_id in (2, 3)})
+    batch = LeftoverBatch(shards=(2,))
+    cluster.put(keys.leftovers(3), Leftovers(node_id=3, epoch=1, batches=(batch,), discarded=(2,)))
+    health = {status.shard_id: status.health for status in view_of(cluster).statuses}
+    assert health == {1: "degraded", 2: "ok", 3: "degraded"}
+
+
+def test_a_failing_pull_from_a_holder_is_not_ended_by_removing_it_as_an_owner():
+    cluster = after_loss(behind(3)).doubt(3).doubt(1, problem="shard 1 from n3: no answer")
+    assert suggest(cluster)[1:] == ("shard remove-owner 1 3 --force --reason 'cannot be pulled from'", DISCARD)
+
+
+def test_a_holder_that_owns_nothing_is_neither_stopped_nor_removed_unawares():
+    snapshot = after_loss().doubt(3).snapshot()
+    assert "must still pull from n3" in str(check_stop(snapshot, [3], NOW))
+    assert "gives up the points that only it has" in " ".join(describe_removed_files(snapshot, [3]))
+    assert "keep them, because" in describe_files_of_removed_node(snapshot, 3)
+    assert check_stop(snapshot, [4], NOW)

@@ -81,9 +81,10 @@ def files(session: CliSession) -> None:
     YES,
     DRY_RUN,
     epilog="A node that uses Copying, as each DatabaseNode does, keeps the files of shards that were moved, deleted or "
-    "dropped for its grace period, a day by default; cluster files lists them. Before it deletes the files of a "
-    "shard that still exists, it gives the owners the points that they lack, if its database can do that. "
-    "If this hand-over fails, the files stay.\n\nExit code 8: a node is down; repeat the command when it is back.",
+    "dropped for its grace period, a day by default; cluster files lists them. The files of a shard that still exists "
+    "stay while no owner serves an intact copy, and after a loss until the owners have pulled from them. A database "
+    "that can push its rows also first gives the owners the points that they lack."
+    "\n\nExit code 8: a node is down; repeat the command when it is back.",
 )
 def delete_files(
     session: CliSession,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Annotated
 
@@ -14,6 +14,7 @@ from etcdmeta.admin.prepared import PreparedChange
 from etcdmeta.admin.shards import (
     describe_owner_copy,
     find_accepted_damage,
+    find_unfinished_pulls,
     merge_after_damage,
     prepare_cancel,
     prepare_copy,
@@ -21,6 +22,7 @@ from etcdmeta.admin.shards import (
     prepare_first_owners,
     prepare_owner_removal,
     prepare_owner_status,
+    wait_for_pulls,
 )
 from etcdmeta.cli.commands.plan_run import (
     ImmediatePlanOptions,
@@ -38,15 +40,15 @@ from etcdmeta.cli.runtime.session import CliSession, Declined, confirm
 from etcdmeta.commands.damage import AcceptDamage
 from etcdmeta.commands.shard import AssignOwner
 from etcdmeta.errors import CopyCancelled, MoveBlocked, PlanDoesNotFit, Refused
+from etcdmeta.model.doubted_shards import list_pulling
 from etcdmeta.model.moves import find_active_moves
-from etcdmeta.model.names import name_nodes, pluralize
+from etcdmeta.model.names import pluralize
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanState
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.start_counts import find_owners_without_push
 from etcdmeta.model.states import OWNER_STATUSES, OwnerStatus
 from etcdmeta.placement import plan_repair
 from etcdmeta.quoting import quote_text
-from etcdmeta.report.leftover_notices import describe_moved_files, name_shards
+from etcdmeta.report.leftover_notices import describe_moved_files
 from etcdmeta.report.listing import Listing
 from etcdmeta.report.plan_review import describe_left_out, describe_shard_data
 from etcdmeta.report.shard_json import ShardStatusItem, make_status_listing
@@ -179,10 +181,10 @@ def cancel(
     epilog="The work is done by a plan; plan show, plan pause, plan abort and plan undo accept it. A failed copy is "
     "repeated on the same node. An owner whose node is down or removed is replaced on another node. A shard that no "
     "owner serves cannot be copied: start one of its nodes. A shard without owners gets a new, empty one. If "
-    "the only serving copy is damaged, its damaged parts are given up, and all copies are merged if the database "
-    "can push its rows."
-    "\n\nExit code: 0 repaired, or nothing to repair; 4 the copies do not fit, or no "
-    "shard can be repaired; 8 some shards could not be repaired or merged, or the plan was paused or aborted.",
+    "the only serving copy is damaged, its damaged parts are given up. After such a loss, the command waits until the "
+    "owners have pulled the points that other nodes still have."
+    "\n\nExit code: 0 repaired, or nothing to repair; 4 the copies do not fit, or no shard can be repaired; 8 some "
+    "shards could not be repaired, an owner could not pull, or the plan was paused or aborted.",
 )
 def repair(
     session: CliSession,
@@ -207,9 +209,27 @@ def repair(
         if not assigned:
             raise
         return _stop_before_copies(session, ids)
-    is_merged = session.dry_run or not accepted or _merge_copies(session, accepted)
-    code = _make_copies(session, options, ids, assigned | accepted, wait_for_space=force)
-    return code or (0 if is_merged else exit_codes.PARTLY_DONE)
+    if session.dry_run:
+        return _make_copies(session, options, ids, assigned | accepted, wait_for_space=force)
+    with_loss = assigned | accepted | find_unfinished_pulls(session.store().latest(), shards)
+    problems = _merge_copies(session, with_loss, accepted)
+    before = session.store().latest()
+    # A plan would wait for ever for a source whose pull keeps failing.
+    stuck = {shard.id for shard in filter(None, map(before.find_shard, problems)) if list_pulling(before, shard)}
+    try:
+        code = _make_copies(session, options, ids, with_loss, wait_for_space=force, without=stuck)
+        # A damaged owner can be pulled from only when it has healed, which may have needed these copies.
+        after = session.store().latest()
+        changed = {i for i in problems.keys() - stuck if after.find_shard(i) != before.find_shard(i)}
+        if changed and not options.detach:
+            remaining = _merge_copies(session, changed, accepted)
+            problems = {i: problem for i, problem in problems.items() if i not in changed} | remaining
+    finally:
+        _warn_of_unmerged(session, problems)
+    if session.output.is_table and (merged := with_loss.difference(problems, assigned)):
+        count = pluralize(len(merged), "shard")
+        session.output.print_message(f"merged the copies of {count}; points that no node had intact are lost")
+    return code or (exit_codes.PARTLY_DONE if problems else 0)
 
 
 def _make_copies(
@@ -219,12 +239,22 @@ def _make_copies(
     revived: set[int],
     *,
     wait_for_space: bool,
+    without: Collection[int] = (),
 ) -> int:
-    """The usual repair. ``revived``: the shards that have just got a source, or would without ``--dry-run``."""
+    """The usual repair. ``revived``: the shards that have just got a source, or would without ``--dry-run``.
+
+    ``without``: the shards that get no copies.
+    """
     shards = set(ids) if ids else None
     snapshot = session.store().latest()
     with session.show_progress("planning"):
-        draft = plan_repair(snapshot, shards=shards, zone_label=options.zone_label, now=time.time_ns())
+        draft = plan_repair(
+            snapshot,
+            shards=shards,
+            zone_label=options.zone_label,
+            is_due=lambda shard_id, _: shard_id not in without,
+            now=time.time_ns(),
+        )
     if not draft.moves and not draft.left_out and (behind := _find_catching_up(snapshot, shards)):
         session.note(f"owners that catch up need no repair; see `etcdmeta shard explain {behind}`")
     if session.dry_run:
@@ -331,41 +361,36 @@ def _accept_damage(session: CliSession, shards: set[int] | None) -> set[int]:
     return earlier | chosen
 
 
-def _merge_copies(session: CliSession, shard_ids: set[int]) -> bool:
-    """Returns whether the copies of all these shards were merged."""
-    if unable := find_owners_without_push(session.store().latest(), shard_ids):
-        session.note("waiting until the damaged parts are removed, and running copies have ended")
-    else:
-        session.note(
-            "waiting until the damaged parts are removed, running copies have ended, and all copies are merged; "
-            "after Ctrl-C, `etcdmeta shard verify` merges them"
+def _merge_copies(session: CliSession, shard_ids: set[int], accepted: set[int]) -> dict[int, str]:
+    """Waits for the pulls after a loss. Returns why the copies of some shards are not merged, by shard id."""
+    store, draw, problems = session.store(), session.status_line.draw, dict[int, str]()
+    damaged, warnings = shard_ids & accepted, list[str]()
+    if damaged or find_unfinished_pulls(store.latest(), shard_ids):
+        removal = (
+            "the damaged parts are removed, and " if damaged.intersection(find_accepted_damage(store.latest())) else ""
         )
+        session.note(f"waiting until {removal}the owners have pulled from the other nodes; that goes on after Ctrl-C")
     try:
-        result = merge_after_damage(
-            session.store(), shard_ids, timeout=session.remaining_seconds(), on_wait=session.status_line.draw
-        )
+        if damaged:
+            result = merge_after_damage(store, damaged, timeout=session.remaining_seconds(), on_wait=draw)
+            problems, warnings = dict(result.problems), list(result.warnings)
+        if others := shard_ids - damaged:
+            problems |= wait_for_pulls(store, others, timeout=session.remaining_seconds(), on_wait=draw)
     finally:
-        session.status_line.draw("")
-    for warning in result.warnings:
+        draw("")
+    for warning in warnings:
         session.note(warning, level="warning")
-    if unable and result.problems:
+    return problems
+
+
+def _warn_of_unmerged(session: CliSession, problems: Mapping[int, str]) -> None:
+    if problems:
+        first, count = min(problems), pluralize(len(problems), "shard")
         session.note(
-            f"the database on {name_nodes(unable)} cannot merge copies: if another node has files of "
-            f"{name_shards(result.problems)}, reads can lack its points",
+            f"the copies of {count} are not merged, so reads can lack points that another node still has, or fail "
+            f"(shard {first}: {problems[first]}); `etcdmeta shard explain {first}` shows the ways out",
             level="warning",
         )
-    elif result.problems:
-        first, count = min(result.problems), pluralize(len(result.problems), "shard")
-        command = " ".join(["etcdmeta shard verify", *map(str, result.problems if len(result.problems) == 1 else ())])
-        session.note(
-            f"the copies of {count} are not merged (shard {first}: {result.problems[first]}), so reads can lack points "
-            f"that another node still has; remove the cause, and then run `{command}`",
-            level="warning",
-        )
-    if session.output.is_table:
-        loss = "; points that no node had intact are lost" if result.is_complete else ""
-        session.output.print_message(result.describe() + loss)
-    return result.is_complete
 
 
 def _find_active_repair(snapshot: Snapshot, shard_ids: Iterable[int]) -> MovePlan | None:
@@ -397,8 +422,8 @@ def _find_active_repair(snapshot: Snapshot, shard_ids: Iterable[int]) -> MovePla
 To begin a copy, set the status copying; the node becomes an owner if it is not one. If the owner stops serving the
 shard, the command asks for confirmation.
 
-If no complete copy is left, --force --reason TEXT sets a failed owner to active. The points that it lacks are given up,
-and all other owners fail. The command shows that and asks.
+If no complete copy is left, --force --reason TEXT sets a failed owner to active. All other owners fail, and it pulls
+their points when it can. The rest of what it lacks is given up. The command shows that and asks.
 """,
 )
 def set_status(
