@@ -51,7 +51,7 @@ class Losses:
         self.replacements, self._latest = {}, {}
         cluster.shard_observers.append(self._note_change)
         cluster.etcd.observers.append(lambda _changes: self._update())
-        observe(healing, "end_pulls_from_node", self._note_withdrawal)
+        observe(healing, "withdraw_as_holder", self._note_withdrawal)
         observe(file_deletion, "_may_delete", self._check_deletion)
 
     def allow_replacement(self, shard_id):

@@ -191,9 +191,9 @@ def _list_uses(copy):
 def _check_write_is_inside(node, _calls, call, _work):
     if call.purpose is Purpose.WRITE:
         copy = node.copy(call.shard_id)
-        may_be_copied_tombstone = call.method != "merge" and copy.is_fetching
-        is_inside = _Use.WRITE in _list_uses(copy)
-        require(is_inside or may_be_copied_tombstone, f"{copy} begins to store a write outside of the gate")
+        uses = _list_uses(copy)
+        is_repair_of_tombstones = call.method != "merge" and (copy.is_fetching or _Use.SALVAGE in uses)
+        require(_Use.WRITE in uses or is_repair_of_tombstones, f"{copy} begins to store a write outside of the gate")
 
 
 async def _check_pages(original, shards, call, *arguments):
