@@ -22,7 +22,7 @@ from etcdmeta.commands.replication import MarkMissedWrites
 from etcdmeta.demo.nodes import ReferenceNode, reference_nodes
 from etcdmeta.demo.writer import Writer, ask_node
 from etcdmeta.errors import OutcomeUnknown, Unavailable
-from etcdmeta.model.doubts import find_report
+from etcdmeta.model.doubts import find_doubt, find_report
 from etcdmeta.model.durations import DAY
 from etcdmeta.store.token_file import read_token
 from etcdmeta.testing.stores import make_certificates
@@ -312,6 +312,73 @@ def test_nodes(previous, etcd_cluster_factory, tmp_path):
         assert admin.verify_shards(store, timeout=SECONDS).is_complete
         check_points()
         assert list_marks(store) == marks_of_stopped_nodes != []
+
+
+def test_losses(previous, etcd_cluster_factory, tmp_path):
+    """In each database, one owner is forced to serve without the second point, which only the other node has."""
+    access = {"endpoints": etcd_cluster_factory(1).endpoints[0]}
+    with reference_nodes(2, tmp_path) as nodes, MetaStore.open(**access, timeout=SECONDS) as store:
+        site = Site(nodes, store, (PATIENT_NODE,), access)
+        old, new = nodes
+        for node, release in ((old, previous), (new, TODAY)):
+            site.start(node, release)
+            node.wait_until_ready()
+        store.wait_for(lambda snapshot: find_report(snapshot, new.id), SECONDS)
+
+        def write(node, database, line):
+            assert ask_node(node.host, f"/read?db={database}", timeout=SECONDS).is_success  # for a current map
+            assert ask_node(node.host, f"/write?db={database}", line, timeout=SECONDS).is_success
+
+        def lose_a_point(database, owner, holder, *, is_removed):
+            store.create_database(database, replicas=2, shards_per_group=1)
+            write(owner, database, "air n=1i 1")
+            (shard,) = store.read_consistent().policy(database, "").group_at(1).shards
+            forced = {"force": True, "reason": "a test"}
+            store.set_owner_status(shard.id, owner.id, "failed", **forced)
+            write(holder, database, "air n=2i 2")
+            store.set_owner_status(shard.id, holder.id, "failed", **forced)
+            store.set_owner_status(shard.id, owner.id, "active", **forced)
+            if is_removed:
+                store.remove_owner(shard.id, holder.id, **forced)
+            return shard.id
+
+        def count_points(node, database):
+            return ask_node(node.host, f"/read?db={database}", timeout=SECONDS).text.count("air n=")
+
+        def count_everywhere():
+            return {count_points(node, name) for node in nodes for name in ("old_owner", "old_holder", "old_failed")}
+
+        def find_lists(snapshot, shard_id):
+            shard = snapshot.shard(shard_id)
+            return shard.former_owners, {owner.node_id: owner.holders for owner in shard.owners if owner.holders}
+
+        at_old = lose_a_point("old_owner", old, new, is_removed=True)
+        at_new = lose_a_point("old_holder", new, old, is_removed=True)
+        with_failed = lose_a_point("old_failed", new, old, is_removed=False)
+        wait_until(lambda: count_everywhere() == {2}, "the holders have pushed their rows", SECONDS, max_pause=1)
+
+        site.run(previous, f"shard set-status {at_new} n{new.id} leaving")
+        site.run(previous, f"shard set-status {at_new} n{new.id} active")
+        assert find_lists(store.read_consistent(), at_new) == ((old.id,), {new.id: (old.id,)})
+        status = site.run(previous, "shard status --all", 10)
+        assert "3 shards: 3 degraded" in status
+        assert f"n{old.id}: failed (a test)" in status
+        printed = status + site.run(previous, "cluster files") + site.run(previous, "health --lenient")
+        assert not re.search(r"warning: (?!not counted|etcd \d)", printed), printed  # those of the shards, and of etcd
+        assert not re.search("level=error|decode", old.output()), old.output()
+
+        site.run(previous, f"shard copy {with_failed} --from n{new.id} --to n{old.id}")
+        store.wait_for(lambda snapshot: find_lists(snapshot, with_failed) == ((), {}), SECONDS)
+
+        site.start(old, TODAY)
+        old.wait_until_ready()
+
+        def has_no_doubts(snapshot):
+            shards = map(snapshot.shard, (at_old, at_new, with_failed))
+            return not any(find_doubt(snapshot, shard, owner) for shard in shards for owner in shard.owners)
+
+        store.wait_for(has_no_doubts, SECONDS)
+        wait_until(lambda: count_everywhere() == {2}, "both nodes answer with all points", SECONDS, max_pause=1)
 
 
 def install_as_in_the_guide(machine, release):
