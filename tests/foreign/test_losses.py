@@ -12,7 +12,7 @@ from tests.foreign import node as foreign
 from tests.foreign.checked_node import CheckedNode
 from tests.foreign.doubting_node import OPEN_PULL, DoubtingNode
 from tests.foreign.machines import FullNode, create_shard
-from tests.foreign.test_node import numbers, point
+from tests.foreign.test_node import NOW, numbers, point
 
 
 def declaring(kind, **changes):
@@ -81,6 +81,18 @@ def test_the_owner_refuses_until_it_has_pulled_from_a_former_owner(etcd_store, a
     owner.may_fetch.set()
     assert owner.first_answer(shard_id) == {1, 2, 3}
     wait_until(lambda: not holder.node.shards(), "the former owner has deleted its files")
+
+
+@pytest.mark.long
+def test_files_that_no_record_names_are_pulled_too(etcd_store, add_machine):
+    """Their node adds itself as a holder through another agent."""
+    owner, holder = add_machine(), add_machine()
+    shard_id = lose_a_point(etcd_store, owner, holder)
+    stranger = add_machine(through=owner.agent.address)
+    stranger.wait_for_map()
+    stranger.node.merge(shard_id, [[NOW, "cpu,n=3", "v", 0, "1"]])
+    wait_until(lambda: not stranger.node.shards(), "the node has deleted its files")
+    assert owner.first_answer(shard_id) == {1, 2, 3}
 
 
 @pytest.mark.long
