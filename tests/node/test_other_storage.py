@@ -43,7 +43,7 @@ def test_a_shard_moves_between_nodes_on_lmdb(etcd_cluster, etcd_store, tmp_path)
         lease = PortLease("127.0.0.1", 2)
         stack.callback(lease.release)
         old = start("old", lease.ports[0])
-        old.store.create_database("metrics")
+        old.store.create_database("metrics", replicas=1)  # A plan for a second copy would conflict.
         [shard] = old.store.create_shard_group("metrics", "", now).shards
         points = [DataPoint(now, "cpu", {"n": f"{n:04}"}, {"v": "newer"}, version=2) for n in range(2500)]
         old.write("metrics", points, timeout=60)
