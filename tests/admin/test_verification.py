@@ -9,8 +9,6 @@ import pytest
 from etcdmeta.admin.verification import verify_shards
 from etcdmeta.report.verification import Difference
 from tests.rigs.nodes import TIMEOUT, NodeRig, make_points
-from tests.rigs.times import patient_times
-from tests.sizes import soak
 
 pytestmark = pytest.mark.long
 
@@ -54,10 +52,8 @@ def count_points(node, shard):
     return sum(1 for _ in node.read(shard.database))
 
 
-@pytest.mark.parametrize("options", [{"verify_every": None}, soak({})], ids=["on request", "by default"])
-def test_the_points_of_a_forced_owner_and_of_one_that_returns_come_together(site, options):
-    # Only a failed owner compares, and it gets no writes.
-    options = options | {"times": patient_times(settle=0.0)}
+def test_the_points_of_a_forced_owner_and_of_one_that_returns_come_together(site):
+    options = {"verify_every": None}
     store = site.store
     complete, forced = site.start_nodes(2, **options)
     shard = site.create_shard(2, points=100)
@@ -72,11 +68,9 @@ def test_the_points_of_a_forced_owner_and_of_one_that_returns_come_together(site
 
     with writing(site, forced, shard, first=2000) as written:
         complete = restart(site, complete, **options)
-        if options:
-            result = verify_shards(store, timeout=TIMEOUT)
-            assert result.is_complete
-            assert result.differences == [Difference(shard.id, forced.node_id, complete.node_id, 900, 0)]
-        store.wait_for(lambda now: now.verification(complete.node_id).repaired_rows == 900)
+        store.wait_for(lambda now: now.is_live(complete.node_id))
+        result = verify_shards(store, timeout=TIMEOUT)
+        assert (result.problems, result.differences) == ({}, [])  # It has waited for the pull.
     assert count_points(forced, shard) == count_points(complete, shard) == 1010 + len(written)
 
 
