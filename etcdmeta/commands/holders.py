@@ -57,7 +57,8 @@ class EndPull(Command):
 class AddHolder(Command):
     """Makes the owners pull from a node whose leftover files a loss has overlooked. Otherwise nothing changes.
 
-    That happens if 0.7.0 has removed the owner, or if the files have returned under another node's id.
+    That happens if 0.7.0 has removed the owner or recorded the loss, or if the files have returned under another
+    node's id.
 
     Compares: ``mod(group)``.
     Writes: ``group``.
@@ -78,11 +79,14 @@ class AddHolder(Command):
         edit = ShardEdit(context, self.shard_id)
         summary = f"node {node.id} has files of shard {self.shard_id}, from which its owners pull after the loss"
         result = {"shard_id": self.shard_id, "node_id": node.id}
-        if not is_unknown_holder(context.snapshot.shard(self.shard_id), node.id):
+        shard = context.snapshot.shard(self.shard_id)
+        if not is_unknown_holder(shard, node.id):
             return unchanged(summary, result)
+        overlooked = {node.id} if shard.named_loss == find_last_loss(shard) else {node.id, *shard.former_owners}
         edit.add_former_owner(node.id)
+        edit.shard.named_loss = find_last_loss(shard)
         for owner in edit.shard.owners:
-            owner.holders[:] = sorted({*owner.holders, node.id})
+            owner.holders[:] = sorted(overlooked.union(owner.holders) - {owner.node_id})
         edit.require_group_unchanged()
         edit.write_group()
         return edit.builder.build(summary, result)

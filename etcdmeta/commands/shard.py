@@ -755,6 +755,7 @@ class ShardEdit:
     def add_data_loss(self, node_id: int, cause: str) -> None:
         self.shard.data_losses.add(time=self.context.now, node_id=node_id, cause=cause)
         del self.shard.data_losses[:-MAX_DATA_LOSSES]
+        self.shard.named_loss = self.context.now
 
     def remove_owner(self, node_id: int) -> None:
         while (index := self._index_of(node_id)) is not None:

@@ -320,7 +320,8 @@ class Shard(FrozenModel):
     ``last_attempt`` is the number of the newest copy. It never decreases, so that a delayed result of an older copy can
     be recognised and refused. ``data_losses``: the latest ones, oldest first. ``drop_attempt``: the number to which the
     last ``DROP SHARD`` has raised ``last_attempt``, 0 if there was none. ``former_owners``: the nodes that were removed
-    as owners since that drop, and so may still have files.
+    as owners since that drop, and so may still have files. ``named_loss``: the time of the latest loss after which
+    they were named as holders.
     """
 
     id: Id
@@ -329,6 +330,7 @@ class Shard(FrozenModel):
     data_losses: tuple[DataLoss, ...] = ()
     drop_attempt: int = 0
     former_owners: tuple[Id, ...] = ()
+    named_loss: int = 0
 
     @cached_property
     def notices(self) -> tuple[str, ...]:

@@ -43,7 +43,8 @@ def list_lacking_owners(shard: Shard, holder_id: int) -> list[ShardOwner]:
 
 def is_unknown_holder(shard: Shard, node_id: int) -> bool:
     """For a node that has files of the shard: whether a loss may have overlooked them, because nothing names it."""
-    return bool(shard.data_losses) and node_id not in shard.former_owners and shard.owner(node_id) is None
+    is_named = node_id in shard.former_owners and shard.named_loss == find_last_loss(shard)
+    return bool(shard.data_losses) and not is_named and shard.owner(node_id) is None
 
 
 def awaits_pull(shard: Shard, node_id: int) -> bool:

@@ -324,6 +324,8 @@ def _read_shard(s: pb.Shard) -> dict[str, Any]:
         fields["data_losses"] = [{"time": d.time, "node_id": d.node_id, "cause": d.cause} for d in s.data_losses]
     if s.drop_attempt:
         fields["drop_attempt"] = s.drop_attempt
+    if s.named_loss:
+        fields["named_loss"] = s.named_loss
     if s.former_owners:
         fields["former_owners"] = tuple(s.former_owners)
     return fields

@@ -1,7 +1,7 @@
 """The doubt after a loss, and the leftover files that it needs, on bare gates that cannot push."""
 
 from contextlib import ExitStack
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -162,12 +162,19 @@ def test_each_other_loss_is_followed_by_pulls(make, way):
     assert cluster.first_answer(2) == {"first"}
 
 
-def test_a_former_owner_that_no_record_names_offers_its_files(make):
+def record_only_the_loss(edit, node_id, cause):
+    edit.shard.data_losses.add(time=edit.context.now, node_id=node_id, cause=cause)
+
+
+@pytest.mark.parametrize(
+    ("method", "of_last_release"), [("add_former_owner", Mock()), ("record_data_loss", record_only_the_loss)]
+)
+def test_a_former_owner_that_a_loss_has_overlooked_offers_its_files(make, method, of_last_release):
     cluster = make(1)
-    with patch.object(ShardEdit, "add_former_owner"):  # as in 0.7.0
+    with patch.object(ShardEdit, method, of_last_release):
         move_and_lose(cluster)
-    cluster.nodes[1].stop()
-    accept_loss(cluster, 2)
+        cluster.nodes[1].stop()
+        accept_loss(cluster, 2)
     assert cluster.doubt(2) is None
     cluster.start_node(1, grace=0, look_every=0.01)
     cluster.nodes[1].wait_for()

@@ -87,6 +87,7 @@ shards = st.builds(
     owners=st.lists(owners, max_size=4, unique_by=lambda owner: owner.node_id).map(tuple),
     last_attempt=ids,
     drop_attempt=ids,
+    named_loss=times,
     former_owners=st.lists(ids, max_size=2).map(tuple),
 )
 groups = st.builds(

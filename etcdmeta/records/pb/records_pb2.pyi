@@ -466,20 +466,22 @@ class ShardGroup(_message.Message):
     def __init__(self, id: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., deleted_at: _Optional[int] = ..., truncated_at: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., exceeded_max_size: _Optional[int] = ...) -> None: ...
 
 class Shard(_message.Message):
-    __slots__ = ("id", "owners", "last_attempt", "data_losses", "drop_attempt", "former_owners")
+    __slots__ = ("id", "owners", "last_attempt", "data_losses", "drop_attempt", "former_owners", "named_loss")
     ID_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]
     LAST_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     DATA_LOSSES_FIELD_NUMBER: _ClassVar[int]
     DROP_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     FORMER_OWNERS_FIELD_NUMBER: _ClassVar[int]
+    NAMED_LOSS_FIELD_NUMBER: _ClassVar[int]
     id: int
     owners: _containers.RepeatedCompositeFieldContainer[ShardOwner]
     last_attempt: int
     data_losses: _containers.RepeatedCompositeFieldContainer[DataLoss]
     drop_attempt: int
     former_owners: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, id: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[ShardOwner, _Mapping]]] = ..., last_attempt: _Optional[int] = ..., data_losses: _Optional[_Iterable[_Union[DataLoss, _Mapping]]] = ..., drop_attempt: _Optional[int] = ..., former_owners: _Optional[_Iterable[int]] = ...) -> None: ...
+    named_loss: int
+    def __init__(self, id: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[ShardOwner, _Mapping]]] = ..., last_attempt: _Optional[int] = ..., data_losses: _Optional[_Iterable[_Union[DataLoss, _Mapping]]] = ..., drop_attempt: _Optional[int] = ..., former_owners: _Optional[_Iterable[int]] = ..., named_loss: _Optional[int] = ...) -> None: ...
 
 class DataLoss(_message.Message):
     __slots__ = ("time", "node_id", "cause")
