@@ -152,7 +152,8 @@ class DocumentOwner:
     whether it had a complete copy before.
 
     ``damage``: why the node has found its copy damaged. ``damageAccepted``: an operator has accepted the loss. Only a
-    damaged owner has these two keys.
+    damaged owner has these two keys. ``holders``: the nodes from which it must still pull after a loss; missing if
+    there are none.
     """
 
     node_id: Id
@@ -165,6 +166,7 @@ class DocumentOwner:
     has_served: bool = False
     damage: str = ""
     damage_accepted: bool = False
+    holders: Annotated[tuple[Id, ...], FailFast()] = ()
 
 
 @dataclass(slots=True, config=Item.model_config)
@@ -351,7 +353,7 @@ def _common_fields(*models: Any) -> Set[str]:
 _UNUSED_KEYS: Final = re.compile(
     r',\n +"(?:damage": "",\n +"damageAccepted": false|weight": 1\.0\b|agentWeight": null|shardsPerGroup": 0'
     r'|shardSizeBytes": 0|maxSizeBytes": 0|exceededMaxSizeBytes": 0|dropAttempt": 0|customRecords": \[\]'
-    r'|nodeSelector": \{\}|moveAfter": "0s",\n +"moveTo": \{\})'
+    r'|holders": \[\]|nodeSelector": \{\}|moveAfter": "0s",\n +"moveTo": \{\})'
 )
 """These keys are left out while they have their defaults, which keeps a large document smaller. No value can match,
 because JSON escapes its line breaks. A serializer in Python would be called for each of 300,000 owners."""

@@ -485,7 +485,8 @@ class _ImportedRecords:
                 shard.owners.add(node_id=NO_OWNER)
             del shard.former_owners[:]  # A node that has such files tells the new cluster itself.
             for owner in shard.owners:
-                del owner.holders[:]
+                if owner.holders:
+                    owner.holders[:] = [self._nodes[node_id] for node_id in owner.holders if node_id in self._nodes]
                 owner.node_id = self._nodes[owner.node_id]
                 if owner.source:
                     owner.source = self._nodes.get(owner.source, 0)

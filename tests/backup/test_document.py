@@ -246,7 +246,7 @@ def test_any_metadata_is_written_and_read_again(metadata: ClusterMetadata) -> No
         (Subscription, cluster_document.DocumentSubscription, set()),
         (ShardGroup, cluster_document.DocumentGroup, {"exceeded_max_size"}),
         (Shard, cluster_document.DocumentShard, {"former_owners", "named_loss"}),
-        (ShardOwner, cluster_document.DocumentOwner, {"retries", "faulty_source", "healing_problem", "holders"}),
+        (ShardOwner, cluster_document.DocumentOwner, {"retries", "faulty_source", "healing_problem"}),
         (CustomRecord, cluster_document.DocumentCustomRecord, {"version"}),
         (User, cluster_document.DocumentUser, set()),
         (Grant, cluster_document.DocumentGrant, set()),

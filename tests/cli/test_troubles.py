@@ -525,8 +525,8 @@ def test_files_keep_catching_up_and_data_losses(site: OperatedSite, write: str, 
     file, name = site.folder / "cluster.json", f"{site.store.cluster_name}-2"
     assert site.run(f"etcdmeta {write} {file}").code == 0
     assert site.run(f"etcdmeta {read} {file} --cluster {name} --yes").code == 0
-    if read == "import":  # The document has no holders.
-        shard = shard.model_copy(update={"owners": tuple(o.model_copy(update={"holders": ()}) for o in shard.owners)})
+    if read == "import":  # Former owners tell the new cluster of their files themselves.
+        shard = shard.model_copy(update={"named_loss": 0})
     with MetaStore.open(site.etcd.endpoints, cluster=name, timeout=TIMEOUT) as store:
         assert store.snapshot().shard(1) == shard
         assert store.snapshot().node(2).uses_gate == (read == "restore")
