@@ -22,6 +22,7 @@ from etcdmeta.model.doubted_shards import describe_pulling, list_pulling, warn_o
 from etcdmeta.model.doubts import find_report, list_sources
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.health import is_copy_advancing
+from etcdmeta.model.holders import list_possible_holders
 from etcdmeta.model.leftover_files_rules import find_discarded, find_places
 from etcdmeta.model.moves import describe_down, find_live_shard
 from etcdmeta.model.names import list_some, name_nodes, pluralize
@@ -188,10 +189,14 @@ def prepare_damage_acceptance(store: MetaStore, shards: Collection[int] | None =
         return PreparedChange(store, [], warnings=warnings)
     commands = [AcceptDamage(shard_id=shard_id, node_id=owner.node_id) for shard_id, owner in chosen.items()]
     store.plan(commands[0])  # raises errors before anybody is asked
-    others = {owner.node_id for shard_id in chosen for owner in snapshot.shard(shard_id).owners}
-    if down := sorted(node_id for node_id in others if snapshot.is_live(node_id) is False):
-        nodes = list_some([f"n{node_id}" for node_id in down])
-        warnings.append(f"owners that are down may have points that are damaged here: start {nodes} first, if you can")
+    others = {
+        n for i, owner in chosen.items() for n in list_possible_holders(snapshot, snapshot.shard(i), owner.node_id)
+    }
+    if down := [node_id for node_id in others if snapshot.is_live(node_id) is False]:
+        warnings.append(
+            "owners or former owners that are down may have points that are damaged here: "
+            f"start {name_nodes(down)} first, if you can"
+        )
     causes = list_some(
         list(dict.fromkeys(f"n{owner.node_id}: {quote_text(owner.damage)}" for owner in chosen.values()))
     )

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from etcdmeta.admin.healing_wait import HealingWait
 from etcdmeta.admin.maintenance import OnWait
 from etcdmeta.admin.operator import Operator
+from etcdmeta.admin.pull_wait import PullWait
 from etcdmeta.commands.damage import ReportDamage
 from etcdmeta.commands.verification import RequestVerification
 from etcdmeta.copies.shard_copies import ShardCopies, find_obstacle, read_shards
@@ -24,6 +25,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import can_push
 from etcdmeta.model.verification_record import MAX_REQUESTED_SHARDS, Finding, Verification, VerificationAnswer
 from etcdmeta.model.verification_results import find_current_record
+from etcdmeta.report.holders import list_shards_with_holders
 from etcdmeta.report.verification import Difference, MissedDeletions, VerificationProgress, VerificationResult
 from etcdmeta.store import MetaStore
 from etcdmeta.store.preparation import before_commit
@@ -112,7 +114,8 @@ def verify_in_rounds(
         if not shards:
             break
     problems.update(dict.fromkeys(shards, "the owners kept changing during the comparison"))
-    problems = _describe_unmerged_files(snapshot, selected - deleted) | problems
+    remaining = selected - deleted
+    problems = _describe_awaited_holders(snapshot, remaining) | _describe_unmerged_files(snapshot, remaining) | problems
     verified = sorted(selected.difference(problems, deleted))
     if shard_ids is not None:  # otherwise retention could make any long run incomplete
         problems.update(dict.fromkeys(deleted, "the shard was deleted"))
@@ -153,6 +156,15 @@ def _list_missed_deletions(findings: Collection[tuple[int, Finding]]) -> list[Mi
         for source, each in findings
         if each.sent_tombstones
     )
+
+
+def _describe_awaited_holders(snapshot: Snapshot, shard_ids: set[int]) -> dict[int, str]:
+    """Returns a problem for each shard whose owners may agree, and all lack the points of a holder.
+
+    The snapshot must be from after the comparison, because a holder that pushes ends the pull from it.
+    """
+    pulls = PullWait([shard.id for shard in list_shards_with_holders(snapshot) if shard.id in shard_ids])
+    return {i: f"points may be missing after a loss: {cause}" for i, cause in pulls.find_problems(snapshot).items()}
 
 
 def _describe_unmerged_files(snapshot: Snapshot, shard_ids: set[int]) -> dict[int, str]:

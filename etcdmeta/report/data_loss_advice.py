@@ -11,6 +11,7 @@ from etcdmeta.model.health import (
     OwnerDetails,
     ShardStatus,
 )
+from etcdmeta.model.holders import list_possible_holders
 from etcdmeta.model.moves import PlannedMove
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import can_push
@@ -65,6 +66,15 @@ def is_served_only_damaged(status: ShardStatus) -> bool:
     """Whether the shard has serving owners by their status, and all of them are damaged."""
     serving = [owner.record for owner in status.owners if owner.record.serves]
     return bool(serving) and all(record.damage for record in serving)
+
+
+def list_down_former_owners(snapshot: Snapshot, status: ShardStatus) -> list[int]:
+    """Those that may have the points which a repair of the shard's last, damaged copy would give up."""
+    if status.is_deleted or not is_served_only_damaged(status):
+        return []
+    shard = snapshot.shard(status.shard_id)
+    holders = list_possible_holders(snapshot, shard, shard.serving_owners()[0].node_id)
+    return [node_id for node_id in holders if shard.owner(node_id) is None and snapshot.is_live(node_id) is False]
 
 
 def advise_on_last_damaged_copy(snapshot: Snapshot, status: ShardStatus) -> list[Advice]:

@@ -27,6 +27,7 @@ from etcdmeta.report.data_loss_advice import (
     give_up_data,
     has_only_incomplete_copies,
     is_served_only_damaged,
+    list_down_former_owners,
     was_deleted_for_size,
 )
 from etcdmeta.report.doubt_advice import advise_on_absent_holders, advise_on_pulls, list_absent_holders
@@ -50,7 +51,8 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
     targets = find_target_nodes(snapshot)
 
     # First come the steps that lose no points.
-    advice = advise_on_owners(snapshot, [status], list_needed_down_nodes(snapshot, status), now)
+    down = dict.fromkeys([*list_needed_down_nodes(snapshot, status), *list_down_former_owners(snapshot, status)])
+    advice = advise_on_owners(snapshot, [status], list(down), now)
     if pulls := advise_on_pulls([status], len(status.owners)):
         return advice + pulls  # What else it needs shows afterwards.
     advice += advise_on_catching_up(snapshot, [(status, 1)], len(status.owners))

@@ -45,7 +45,7 @@ from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.verification_results import last_verified
 from etcdmeta.quoting import quote_text
 from etcdmeta.report.advice import Advice, without_repeats
-from etcdmeta.report.data_loss_advice import is_served_only_damaged
+from etcdmeta.report.data_loss_advice import is_served_only_damaged, list_down_former_owners
 from etcdmeta.report.doubt_advice import explain_doubt
 from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.listing import Listing
@@ -221,6 +221,7 @@ def explain_shard(
             _describe_shard(status),
             *_explain_health(status),
             *_explain_damage(status),
+            *_explain_down_former_owners(snapshot, status),
             *explain_misplaced(snapshot, status, now),
             *(f"Problem: {reported.describe()}." for reported in problems),
             *map(_describe_data_loss, losses),
@@ -380,6 +381,11 @@ def _explain_damage(status: ShardStatus) -> Iterator[str]:
                 yield f"It heals by itself when {intact}, which has an intact copy, is started."
             else:
                 yield f"It heals by itself from {intact}" + ("." if owner.is_up else f" when {node} is back.")
+
+
+def _explain_down_former_owners(snapshot: Snapshot, status: ShardStatus) -> Iterator[str]:
+    if down := list_down_former_owners(snapshot, status):
+        yield f"Former owners that are down may have the damaged points: start {name_nodes(down)} first, if you can."
 
 
 def _is_pulling(status: ShardStatus) -> bool:

@@ -74,6 +74,22 @@ def test_the_points_of_a_forced_owner_and_of_one_that_returns_come_together(site
     assert count_points(forced, shard) == count_points(complete, shard) == 1010 + len(written)
 
 
+def test_a_shard_is_not_verified_while_a_former_owner_is_awaited(site):
+    store = site.store
+    former, forced = site.start_nodes(2, verify_every=None)
+    shard = site.create_shard(2, points=100)
+    stop(site, former)
+    store.fail_owner(shard.id, forced.node_id, "by hand", force=True)
+    store.set_owner_status(shard.id, forced.node_id, "active", force=True, reason="the other one is gone")
+    store.cancel_copy(shard.id, former.node_id)
+    result = verify_shards(store, [shard.id], timeout=TIMEOUT)
+    assert (result.verified, f"node {former.node_id} is down" in result.problems.get(shard.id, "")) == ([], True)
+
+    restart(site, former, verify_every=None)
+    store.wait_for(lambda now: now.is_live(former.node_id))
+    assert verify_shards(store, [shard.id], timeout=TIMEOUT).verified == [shard.id]
+
+
 def test_rows_that_are_on_their_way_are_no_difference(site):
     one, two = site.start_nodes(2, verify_every=None)
     shard = site.create_shard(2, points=300)

@@ -102,3 +102,14 @@ def test_the_advice_gives_up_a_holder_that_is_down_and_has_not_listed_its_files(
     assert rig.run(f"shard repair {shard.id}").code == 8
     rig.run(f"{discard} --yes")
     rig.do(f"shard repair {shard.id}")
+
+
+def test_a_repair_names_a_former_owner_that_is_down(rig, shard):
+    last, former = shard.owners
+    stop(rig, former)
+    rig.store.remove_owner(shard.id, former.node_id, force=True, reason="down")
+    last.storage.file(shard.id).unlink()
+    with pytest.raises(errors.ShardUnavailable):
+        query(last, shard)
+    rig.wait_for(lambda now: now.shard(shard.id).owner(last.node_id).damage)
+    assert f"start n{former.node_id} first, if you can" in rig.run(f"shard repair {shard.id} --dry-run").text

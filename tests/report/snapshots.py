@@ -126,6 +126,7 @@ class ClusterBuilder:
         length: int = WEEK,
         deleted_at: int | None = None,
         truncated_at: int | None = None,
+        former_owners: tuple[int, ...] = (),
     ) -> None:
         policy = self._policies[path]
         begin = at(start) if isinstance(start, str) else start
@@ -137,7 +138,10 @@ class ClusterBuilder:
             end=begin + length,
             deleted_at=deleted_at,
             truncated_at=truncated_at,
-            shards=tuple(Shard(id=shard, owners=tuple(owners), last_attempt=2) for shard, owners in shards.items()),
+            shards=tuple(
+                Shard(id=shard, owners=tuple(owners), last_attempt=2, former_owners=former_owners)
+                for shard, owners in shards.items()
+            ),
         )
         self.put(keys.group(policy.database_id, policy.id, begin, group_id), group)
 

@@ -248,3 +248,16 @@ def test_a_holder_that_owns_nothing_is_neither_stopped_nor_removed_unawares():
     assert "gives up the points that only it has" in " ".join(describe_removed_files(snapshot, [3]))
     assert "keep them, because" in describe_files_of_removed_node(snapshot, 3)
     assert check_stop(snapshot, [4], NOW)
+
+
+def with_former_owners(former_owners, *owners, **options):
+    cluster = gated(**options)
+    cluster.group(1, ("db", "p"), "2026-11-23", {1: owners}, former_owners=former_owners)
+    return cluster
+
+
+def test_a_former_owner_should_be_started_before_damage_is_given_up():
+    cluster = with_former_owners((2, 3, 4), last(1), down=3, gone=4)
+    assert "start n3 first, if you can" in " ".join(explain(cluster).why)
+    assert suggest(cluster) == (BY_HAND, "node show 3", "shard repair 1")
+    assert not suggest(with_former_owners((3,), owner(1), owner(2), down=3))
