@@ -124,8 +124,11 @@ def _find_obstacle(snapshot: Snapshot, node_id: int, pull_problem: str) -> str:
 def _judge_absence(snapshot: Snapshot, shard: Shard, holder_id: int) -> _Outlook:
     """An owner that is damaged, or knows no pulls, can be asked as soon as it has an intact copy."""
     owner, capabilities = shard.owner(holder_id), snapshot.capabilities(holder_id)
-    if owner is None or not (capabilities.serves_reads and capabilities.is_reachable):
+    if not (capabilities.serves_reads and capabilities.is_reachable):
         return _Outlook.NEEDS_OPERATOR
+    if owner is None:
+        will_push = holder_id in shard.damaged_holders and can_push(snapshot, holder_id)
+        return _Outlook.MAY_END if will_push else _Outlook.NEEDS_OPERATOR
     if is_copy_advancing(snapshot, shard, owner, time.time_ns()):
         return _Outlook.RUNS
     is_stuck = owner.status == OwnerStatus.FAILED and find_catch_up_obstacle(snapshot, shard, owner)

@@ -9,14 +9,17 @@ from etcdmeta.commands.hold import require_epoch
 from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.commands.shard import ShardEdit, check_attempt
 from etcdmeta.errors import Refused
-from etcdmeta.model.holders import DAMAGED_LEFTOVERS, find_last_loss, has_salvaged_leftovers, is_unknown_holder
+from etcdmeta.model.holders import find_last_loss, is_unknown_holder, list_lacking_owners
 
 
 class EndPull(Command):
     """Records that an owner need not pull from the node ``holder`` any more.
 
-    The owner sends this after its pull. The holder sends it if it has pushed its rows, or if nobody should wait for its
-    files. ``epoch``, ``attempt`` and ``lost_at``, the time of the latest `DataLoss`, are from before that work.
+    The owner sends this when it ``has_pulled``. The holder sends it if it has pushed its rows, or if nobody should wait
+    for its files. ``epoch``, ``attempt`` and ``lost_at``, the time of the latest `DataLoss`, are from before that work.
+
+    After a pull from a holder that does not serve, the other owners that await it must also pull from this one.
+    Otherwise they would differ for good if that holder were given up, or lost its files.
 
     Compares: ``mod(group)``.
     Writes: ``group``.
@@ -33,13 +36,15 @@ class EndPull(Command):
     epoch: int
     attempt: int
     lost_at: int
+    has_pulled: bool = False
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         require_epoch(context.snapshot, self.epoch)
         edit = ShardEdit(context, self.shard_id)
         owner = edit.owner(self.node_id)
         check_attempt(edit, owner, self.attempt)
-        if self.lost_at != find_last_loss(context.snapshot.shard(self.shard_id)):
+        shard = context.snapshot.shard(self.shard_id)
+        if self.lost_at != find_last_loss(shard):
             raise Refused(
                 f"shard {self.shard_id} has had another loss in the meantime",
                 value=self.lost_at,
@@ -50,6 +55,10 @@ class EndPull(Command):
         if self.holder not in owner.holders:
             return edit.unchanged(summary, owner)
         edit.put_owner(self.node_id, holders=tuple(node_id for node_id in owner.holders if node_id != self.holder))
+        if self.has_pulled and all(each.node_id != self.holder for each in shard.serving_owners()):
+            for other in list_lacking_owners(shard, self.holder):
+                if other.node_id != self.node_id:
+                    edit.put_owner(other.node_id, holders=tuple(sorted({*other.holders, self.node_id})))
         edit.builder.involve_nodes([self.holder])
         return edit.build(summary, owner)
 
@@ -93,7 +102,10 @@ class AddHolder(Command):
 
 
 class ReportDamagedLeftovers(Command):
-    """Records as a `DataLoss` that a holder is about to salvage its leftover files. They stay until they are discarded.
+    """Records that the leftover files of a holder are damaged. Either way they stay until they are discarded.
+
+    If the node ``will_salvage`` them for the pull, it joins the shard's ``salvaged_holders``. Otherwise it joins the
+    ``damaged_holders``, for which no read waits.
 
     Compares: ``mod(group)``.
     Writes: ``group``.
@@ -106,15 +118,18 @@ class ReportDamagedLeftovers(Command):
 
     shard_id: int
     node_id: int
+    will_salvage: bool = False
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         node = get_unremoved_node(context.snapshot, self.node_id)
         edit = ShardEdit(context, self.shard_id)
-        summary = f"the leftover files of shard {self.shard_id} on node {node.id} are damaged, and will be salvaged"
+        outcome = "will be salvaged" if self.will_salvage else "cannot be pulled from"
+        summary = f"the leftover files of shard {self.shard_id} on node {node.id} are damaged, and {outcome}"
         result = {"shard_id": self.shard_id, "node_id": node.id}
-        if has_salvaged_leftovers(context.snapshot.shard(self.shard_id), node.id):
+        node_ids = edit.shard.salvaged_holders if self.will_salvage else edit.shard.damaged_holders
+        if node.id in node_ids:
             return unchanged(summary, result)
-        edit.add_data_loss(node.id, DAMAGED_LEFTOVERS)
+        node_ids.append(node.id)
         edit.require_group_unchanged()
         edit.write_group()
         return edit.builder.build(summary, result)

@@ -288,6 +288,8 @@ def finish_copy(edit: ShardEdit, owner: ShardOwner) -> PreparedTransaction:
     check_owner_transition(owner.status, OwnerStatus.ACTIVE)
     edit.delete_progress(owner)
     edit.set_status(owner, OwnerStatus.ACTIVE)
+    for node_ids in (edit.shard.damaged_holders, edit.shard.salvaged_holders):  # Its files are an owner's again.
+        node_ids[:] = [node_id for node_id in node_ids if node_id != owner.node_id]
     summary = f"node {owner.node_id} is now an active owner of shard {edit.shard.id}"
     if owner.damage:
         edit.put_owner(owner.node_id, damage="", damage_accepted=False, healing_problem="")
@@ -748,14 +750,12 @@ class ShardEdit:
         for owner in self.shard.owners:
             if owner.node_id == node_id or (owner.status == OwnerStatus.COPYING and owner.source == node_id):
                 owner.holders[:] = sorted(holders - {node_id, owner.node_id})
-        self.add_data_loss(node_id, cause)
-        notice = f"shard {self.shard.id} may lack points: node {node_id} {cause}"
-        self.notices.append(f"{notice}; {advice}" if advice else notice)
-
-    def add_data_loss(self, node_id: int, cause: str) -> None:
+        del self.shard.damaged_holders[:]
+        self.shard.named_loss = self.context.now
         self.shard.data_losses.add(time=self.context.now, node_id=node_id, cause=cause)
         del self.shard.data_losses[:-MAX_DATA_LOSSES]
-        self.shard.named_loss = self.context.now
+        notice = f"shard {self.shard.id} may lack points: node {node_id} {cause}"
+        self.notices.append(f"{notice}; {advice}" if advice else notice)
 
     def remove_owner(self, node_id: int) -> None:
         while (index := self._index_of(node_id)) is not None:

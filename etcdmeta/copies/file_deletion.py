@@ -179,8 +179,7 @@ class FileDeletion(NodeJob):
         wanted = moved.difference(requests.discarded, findings.dropped, find_released(snapshot, node_id))
         with_loss = _find_shards_with_loss(snapshot, moved)
         self._correct_holders(snapshot, with_loss, wanted)
-        if self._context.doubt_keeper is None:
-            self._withdraw_without_files(seen, snapshot, findings)
+        self._withdraw_without_files(seen, snapshot, findings)
         to_judge = wanted & (due | with_loss)
         reasons = {shard_id: why_files_stay(snapshot, snapshot.shard(shard_id), node_id) for shard_id in due & wanted}
         return _Decision(
@@ -206,7 +205,7 @@ class FileDeletion(NodeJob):
                 context.commits.try_once(AddHolder(shard_id=shard_id, node_id=context.node_id, epoch=epoch))
 
     def _withdraw_without_files(self, seen: Snapshot, snapshot: Snapshot, findings: Findings) -> None:
-        """Nobody can pull from a node that knows no pulls, so only it can say that it has nothing to give.
+        """An empty pull would do, but not on a full disk, and not from a node that cannot be pulled from.
 
         ``seen`` is from before the look. The findings leave out a shard that the node has owned since then.
         """

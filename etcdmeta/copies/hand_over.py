@@ -15,12 +15,12 @@ from etcdmeta.copies.sharing import ShareOutcome, ShareResult, Sharing
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.doubted_shards import list_pulling
 from etcdmeta.model.doubts import find_report
-from etcdmeta.model.entities import Shard, ShardOwner
-from etcdmeta.model.holders import find_last_loss, list_lacking_owners
+from etcdmeta.model.entities import Shard
+from etcdmeta.model.holders import list_lacking_owners
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.verification_record import format_rows_and_tombstones
-from etcdmeta.replication.tickets import make_destination
+from etcdmeta.replication.doubts import HolderPull
 
 log = logging.getLogger(__name__)
 
@@ -87,11 +87,12 @@ class HandOver:
         finally:
             del self._running[shard_id]
         await self._context.threads.run(self._tell_history, shard_id, outcome.result)
+        if outcome.gave_intact_rows or not outcome.problem:
+            await self._context.threads.run(end_pulls_from_node, self._context, before, shard_id, only_serving=True)
         if outcome.problem:
             self._note_failure(shard, outcome)
             return None
         self.failures.pop(shard_id, None)
-        await self._context.threads.run(end_pulls_from_node, self._context, before, shard_id, only_serving=True)
         return shard
 
     def _note_owners(self, shard: Shard) -> None:
@@ -133,43 +134,13 @@ class HandOver:
             log.warning("%s", outcome.summary)
 
 
-async def withdraw_as_holder(context: JobContext, snapshot: Snapshot, shard_id: int) -> None:
-    """Ends the pulls from damaged files, whose rows are pushed afterwards. Raises the first error of an owner.
-
-    An owner gets their tombstones first, because it may confirm writes from then on.
-    """
-    group, shard = snapshot.group_of_shard(shard_id), snapshot.shard(shard_id)
-    errors = []
-    for owner in list_lacking_owners(shard, context.node_id):
-        try:
-            if context.give_tombstones is not None:
-                await context.give_tombstones(shard_id, make_destination(snapshot, group, shard, owner.node_id))
-        except EtcdMetaError as error:
-            errors.append(error)
-        else:
-            await context.threads.run(_end_pull, context, snapshot, shard, owner)
-    if errors:
-        raise errors[0]
-
-
 def end_pulls_from_node(context: JobContext, snapshot: Snapshot, shard_id: int, *, only_serving: bool = False) -> None:
     """Tells the owners in the snapshot that they need not pull from this node. Blocks, and tries only once."""
     shard = snapshot.shard(shard_id)
     for owner in list_lacking_owners(shard, context.node_id):
         if owner.serves or not only_serving:
-            _end_pull(context, snapshot, shard, owner)
-
-
-def _end_pull(context: JobContext, snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> None:
-    end = EndPull(
-        shard_id=shard.id,
-        node_id=owner.node_id,
-        holder=context.node_id,
-        epoch=snapshot.position.epoch,
-        attempt=owner.attempt,
-        lost_at=find_last_loss(shard),
-    )
-    context.commits.try_once(end)
+            pull = HolderPull.of(snapshot, shard, owner.node_id, holder=context.node_id)
+            context.commits.try_once(EndPull(node_id=owner.node_id, **pull._asdict()))
 
 
 def _list_counts(by_node: Mapping[int, int]) -> tuple[tuple[int, int], ...]:

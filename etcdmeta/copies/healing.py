@@ -11,7 +11,6 @@ from etcdmeta.commands.holders import ReportDamagedLeftovers
 from etcdmeta.commands.replication import Mark
 from etcdmeta.copies.cancellation import fail_if_cancelled_within
 from etcdmeta.copies.context import DamageGate, JobContext
-from etcdmeta.copies.hand_over import withdraw_as_holder
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.shard_tasks import ShardTasks
 from etcdmeta.errors import EtcdMetaError, StoreClosed
@@ -26,6 +25,7 @@ from etcdmeta.model.tables import PolicyChildRow
 from etcdmeta.records.codec import parse_group
 from etcdmeta.records.group_parts import keep_shards_of
 from etcdmeta.replication.marks import commit_marks, format_reason, shorten_reason
+from etcdmeta.replication.tickets import make_destination
 from etcdmeta.store.listeners import Publication
 from etcdmeta.throttle import Throttle
 
@@ -76,6 +76,7 @@ class Healing(NodeJob):
         self._unhealed: set[int] = set()
         """Shards whose record may still say that this node's copy is damaged, whether or not the gate does."""
         self._salvaging: set[int] = set()
+        self._salvaged_leftovers: set[int] = set()
         self._leftovers: set[int] = set()
         """Damaged shards that the node does not own, and of which it has files. They wait for their deletion."""
 
@@ -260,19 +261,29 @@ class Healing(NodeJob):
     async def _give_what_is_intact(self, snapshot: Snapshot, shard_id: int) -> None:
         """For damaged leftover files, for which the owners wait after a loss. No pull passes the damage.
 
-        A node that can push does that instead, because it needs no space, and changes no file.
+        A node that can push does that instead, because it needs no space, and changes no file. Any other salvages them
+        once. If they are damaged again, its salvage does not mend such files.
         """
         context = self._context
-        if context.sharing is not None:
-            await withdraw_as_holder(context, snapshot, shard_id)
-            return
-        report = ReportDamagedLeftovers(shard_id=shard_id, node_id=context.node_id)
+        will_salvage = context.sharing is None and shard_id not in self._salvaged_leftovers
+        await self._give_tombstones(snapshot, shard_id)
+        report = ReportDamagedLeftovers(shard_id=shard_id, node_id=context.node_id, will_salvage=will_salvage)
         await context.threads.run(context.commits.execute, report)
-        async with self._gate.salvage(shard_id):
-            await context.salvage(shard_id)
-        log.warning(
-            "removed the damaged parts of the leftover files of shard %d, so that its owners can pull", shard_id
-        )
+        if will_salvage:
+            async with self._gate.salvage(shard_id):
+                await context.salvage(shard_id)
+            self._salvaged_leftovers.add(shard_id)
+            log.warning("salvaged the leftover files of shard %d, so that its owners can pull", shard_id)
+
+    async def _give_tombstones(self, snapshot: Snapshot, shard_id: int) -> None:
+        """The owners confirm writes as soon as the damage is reported. One that is down leaves that to the others."""
+        if (give := self._context.give_tombstones) is None:
+            return
+        group, shard = snapshot.group_of_shard(shard_id), snapshot.shard(shard_id)
+        lacking = list_lacking_owners(shard, self._context.node_id)
+        live = [owner for owner in lacking if snapshot.is_live(owner.node_id) is not False]
+        for owner in live if any(owner.serves for owner in live) else lacking:
+            await give(shard_id, make_destination(snapshot, group, shard, owner.node_id))
 
     async def _forget_those_without_files(self) -> None:
         """Ends the damage of unowned shards whose files somebody has deleted, by dropping them."""
@@ -329,7 +340,9 @@ def _is_awaited_leftover(context: JobContext, snapshot: Snapshot, shard_id: int)
         return False
     node_id = context.node_id
     _, shard = find_live_shard(snapshot, shard_id) or (None, None)
-    return shard is not None and shard.owner(node_id) is None and bool(list_lacking_owners(shard, node_id))
+    if shard is None or shard.owner(node_id) is not None or node_id in shard.damaged_holders:
+        return False
+    return bool(list_lacking_owners(shard, node_id))
 
 
 def _find_own_copy(snapshot: Snapshot, node_id: int, shard_id: int) -> tuple[Shard, ShardOwner] | None:

@@ -12,11 +12,12 @@ from etcdmeta.copies.own_shards import ShardsWithHolders
 from etcdmeta.copies.pull_tries import PullTries
 from etcdmeta.copies.shard_tasks import ShardTasks
 from etcdmeta.copies.transfer_calls import pull_from_holder
+from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.doubts import find_doubt_after_loss
-from etcdmeta.model.holders import find_last_loss, list_holders
+from etcdmeta.model.holders import list_holders
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.replication.doubts import Doubts
+from etcdmeta.replication.doubts import Doubts, HolderPull
 from etcdmeta.store.listeners import Publication
 from etcdmeta.throttle import Throttle
 
@@ -67,8 +68,8 @@ class HolderPulling(NodeJob):
         self._has_holders = bool(shard_ids)
         return {shard_id: pulls for shard_id in shard_ids if (pulls := self._list_pulls(snapshot, shard_id))}
 
-    def _list_pulls(self, snapshot: Snapshot, shard_id: int) -> tuple[EndPull, ...]:
-        """The pulls that are possible now, each as the command that follows it."""
+    def _list_pulls(self, snapshot: Snapshot, shard_id: int) -> tuple[HolderPull, ...]:
+        """The pulls that are possible now."""
         node_id, found = self._context.node_id, find_live_shard(snapshot, shard_id)
         if found is None or snapshot.has_unaccepted_restore:
             return ()
@@ -76,26 +77,25 @@ class HolderPulling(NodeJob):
         owner = shard.owner(node_id)
         if owner is None or owner.damage or (doubt := find_doubt_after_loss(snapshot, shard, owner)) is None:
             return ()
-        epoch, lost_at = snapshot.position.epoch, find_last_loss(shard)
-        return tuple(
-            EndPull(
-                shard_id=shard_id, node_id=node_id, holder=holder, epoch=epoch, attempt=owner.attempt, lost_at=lost_at
-            )
-            for holder in doubt.sources
-        )
+        return tuple(HolderPull.of(snapshot, shard, node_id, holder) for holder in doubt.sources)
 
-    def _is_needed(self, pull: EndPull) -> bool:
+    def _is_needed(self, pull: HolderPull) -> bool:
         return pull in self._list_pulls(self._context.store.latest(), pull.shard_id)
 
     async def _pull_shard(self, shard_id: int) -> None:
-        """Tries each pull once. The commit does not reserve the shard, because it can wait for etcd."""
+        """Tries each pull once. If only its commit has failed, it repeats only that."""
         context = self._context
         for pull in self._list_pulls(context.store.latest(), shard_id):
-            with context.reservations.hold(shard_id) as is_reserved:
-                if not is_reserved or context.find_damage(shard_id):
-                    return
-                pulling = pull_from_holder(context, shard_id, pull.holder)
-                has_pulled = await self._tries.run(shard_id, pull.holder, pulling, partial(self._is_needed, pull))
-            if has_pulled:
-                await context.commits.commit(pull)
-                self._doubts.note_end_of_pull()
+            if pull in self._doubts.uncommitted or await self._try_pull(pull):
+                self._doubts.note_holder_pull(pull)
+                end = EndPull(node_id=context.node_id, has_pulled=True, **pull._asdict())
+                if not isinstance(await context.threads.run(context.commits.try_once, end), EtcdMetaError):
+                    self._doubts.uncommitted.discard(pull)
+
+    async def _try_pull(self, pull: HolderPull) -> bool:
+        context, shard_id = self._context, pull.shard_id
+        with context.reservations.hold(shard_id) as is_reserved:
+            if not is_reserved or context.find_damage(shard_id) or not self._is_needed(pull):
+                return False
+            pulling = pull_from_holder(context, shard_id, pull.holder)
+            return await self._tries.run(shard_id, pull.holder, pulling, partial(self._is_needed, pull))

@@ -13,6 +13,7 @@ from etcdmeta.copies.job import Urgency
 from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.plans import MovePlan
 from etcdmeta.model.starts_record import NodeStarts
+from etcdmeta.records.group_patterns import names_holder
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.records.pb.views_pb2 import ShardIdsView
 from etcdmeta.store.listeners import Publication
@@ -109,7 +110,7 @@ class LeftoverNews:
             return Urgency.SOON  # the node may have dropped points that nobody knows of, or has to note its ownership
         has_lost_shard = bool(owned_before - owned_after)
         is_watched = bool(self.watched) and any(shard_id in self.watched for shard_id in before)
-        if not has_lost_shard and not is_watched:
+        if not (has_lost_shard or is_watched or names_holder(new_value, self._node_id)):
             return Urgency.NONE
         return Urgency.SOON if is_deleted else Urgency.USUAL
 

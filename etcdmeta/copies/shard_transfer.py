@@ -136,6 +136,8 @@ class ShardTransfer(ABC):
         brings what is missing. After an exception it is called again, and after a crash, too. It is also called for
         a shard whose files are lost: close what is still open of them. By default it does nothing, which suits a
         database that keeps no file open, and whose `copy` mends the damage that it reports.
+
+        After a loss, it is also called for damaged leftover files, which no copy mends. The owners then pull from them.
         """
 
     async def share(self, job: ShareJob) -> ShareResult:

@@ -105,7 +105,9 @@ def _can_give_points(snapshot: Snapshot, shard: Shard, holder_id: int) -> bool:
     if not (capabilities.serves_reads and capabilities.is_reachable):
         return False
     owner = shard.owner(holder_id)
-    return find_report(snapshot, holder_id) is not None if owner is None else _can_be_asked(snapshot, owner)
+    if owner is not None:
+        return _can_be_asked(snapshot, owner)
+    return holder_id not in shard.damaged_holders and find_report(snapshot, holder_id) is not None
 
 
 def find_doubt_after_crash(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> Doubt | None:
@@ -127,4 +129,5 @@ def list_sources(snapshot: Snapshot, shard: Shard) -> tuple[ShardOwner, ...]:
 
 def is_beyond_doubt(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> bool:
     """Whether one pull from this owner ends the doubt of another, as far as the metadata shows."""
-    return owner.has_intact_copy and find_reported_pulls(snapshot, shard.id, owner.node_id) is None
+    has_crashed = find_reported_pulls(snapshot, shard.id, owner.node_id) is not None
+    return owner.has_intact_copy and not has_crashed and find_doubt_after_loss(snapshot, shard, owner) is None

@@ -303,7 +303,7 @@ def find_min_copies(owners: Iterable[ShardOwner], replicas: int) -> int:
 
 
 class DataLoss(FrozenModel):
-    """An owner began to serve a shard without a copy that was known to be complete, or could not get all of one.
+    """An owner began to serve a shard without a copy that was known to be complete.
 
     Points that were written before ``time`` may be missing, also in later copies. ``cause`` continues a sentence about
     the node: "became the owner without a copy".
@@ -321,7 +321,7 @@ class Shard(FrozenModel):
     be recognised and refused. ``data_losses``: the latest ones, oldest first. ``drop_attempt``: the number to which the
     last ``DROP SHARD`` has raised ``last_attempt``, 0 if there was none. ``former_owners``: the nodes that were removed
     as owners since that drop, and so may still have files. ``named_loss``: the time of the latest loss after which
-    they were named as holders.
+    they were named as holders. ``damaged_holders``, ``salvaged_holders``: see `ReportDamagedLeftovers`.
     """
 
     id: Id
@@ -331,6 +331,8 @@ class Shard(FrozenModel):
     drop_attempt: int = 0
     former_owners: tuple[Id, ...] = ()
     named_loss: int = 0
+    damaged_holders: tuple[Id, ...] = ()
+    salvaged_holders: tuple[Id, ...] = ()
 
     @cached_property
     def notices(self) -> tuple[str, ...]:

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
-
-DAMAGED_LEFTOVERS: Final = "had damaged leftover files, and gave only what it could salvage"
-"""The cause of a `DataLoss`. It is stored, so it must not change."""
 
 
 def find_last_loss(shard: Shard) -> int:
@@ -50,8 +45,3 @@ def is_unknown_holder(shard: Shard, node_id: int) -> bool:
 def awaits_pull(shard: Shard, node_id: int) -> bool:
     """For a node that has files of the shard: whether they may have points that its owners have lost."""
     return bool(list_lacking_owners(shard, node_id)) or is_unknown_holder(shard, node_id)
-
-
-def has_salvaged_leftovers(shard: Shard, node_id: int) -> bool:
-    """Whether the node may have moved files aside, in which an expert can find more than its owners have pulled."""
-    return any((loss.node_id, loss.cause) == (node_id, DAMAGED_LEFTOVERS) for loss in shard.data_losses)

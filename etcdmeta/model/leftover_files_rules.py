@@ -14,7 +14,7 @@ from typing import NamedTuple
 from etcdmeta.model.doubts import list_sources
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import Shard
-from etcdmeta.model.holders import awaits_pull, has_salvaged_leftovers
+from etcdmeta.model.holders import awaits_pull
 from etcdmeta.model.leftover_files_record import LeftoverBatch
 from etcdmeta.model.shard_index import nodes_of
 from etcdmeta.model.snapshot import Snapshot
@@ -94,7 +94,7 @@ def why_files_stay(snapshot: Snapshot, shard: Shard, node_id: int) -> str:
         return "no live owner serves an intact copy"
     if awaits_pull(shard, node_id):
         return "the owners have not pulled from them since a loss"
-    return "they were damaged, so the owners may lack some points" if has_salvaged_leftovers(shard, node_id) else ""
+    return "they were damaged, so the owners may lack some points" if node_id in shard.salvaged_holders else ""
 
 
 def find_last_copies(snapshot: Snapshot, node_id: int, unlisted: Iterable[int] = ()) -> set[int]:
@@ -140,7 +140,7 @@ def has_given_intact_rows(snapshot: Snapshot, node_id: int, shard_id: int) -> bo
         return False  # The owner that got the rows may have lost them.
     if snapshot.is_live(node_id) is False:
         return False  # The node has not seen what has become of the owners since.
-    if has_salvaged_leftovers(shard, node_id) and not awaits_pull(shard, node_id):
+    if node_id in shard.salvaged_holders and not awaits_pull(shard, node_id):
         return True
     return any(batch.gave_intact_rows and shard_id in batch.shards for batch in record.batches)
 

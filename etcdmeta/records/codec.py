@@ -328,6 +328,10 @@ def _read_shard(s: pb.Shard) -> dict[str, Any]:
         fields["named_loss"] = s.named_loss
     if s.former_owners:
         fields["former_owners"] = tuple(s.former_owners)
+    if s.damaged_holders:
+        fields["damaged_holders"] = tuple(s.damaged_holders)
+    if s.salvaged_holders:
+        fields["salvaged_holders"] = tuple(s.salvaged_holders)
     return fields
 
 

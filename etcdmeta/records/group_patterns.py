@@ -24,6 +24,11 @@ def has_holders(value: bytes) -> bool:
     return bool(NodeIdsView.FromString(value).shards.owners.holders)
 
 
+def names_holder(value: bytes, node_id: int) -> bool:
+    """Whether any owner in this group must still pull from the node."""
+    return node_id in NodeIdsView.FromString(value).shards.owners.holders
+
+
 def read_group_patterns(value: bytes) -> GroupPatterns:
     """Raises DecodeError. Only a group with an owner that is not simply active is read owner by owner."""
     group, owners = ShardIdsView.FromString(value), OwnersView.FromString(value)
@@ -60,4 +65,5 @@ def _peculiarity(shard: pb.Shard, o: pb.ShardOwner) -> Hashable:
     missed_writes = o.HasField("catch_up_attempt") and o.catch_up_attempt == o.attempt
     failures = min(o.retries, MAX_FAILED_COPIES), o.faulty_source
     damage = o.damage, o.damage_accepted, o.healing_problem
-    return o.status, o.reason, o.source, missed_writes, o.has_served, failures, damage, tuple(o.holders)
+    holders = tuple(o.holders), tuple(shard.damaged_holders)
+    return o.status, o.reason, o.source, missed_writes, o.has_served, failures, damage, holders

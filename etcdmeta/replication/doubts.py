@@ -7,6 +7,7 @@ from collections.abc import Collection, Hashable
 from typing import NamedTuple
 
 from etcdmeta.model.entities import Shard, ShardGroup
+from etcdmeta.model.holders import find_last_loss
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import find_start_count
 
@@ -19,6 +20,22 @@ class DoubtedCopy(NamedTuple):
     pulled: frozenset[int] = frozenset()
 
 
+class HolderPull(NamedTuple):
+    """A pull after a loss. It counts only while the last three fields are unchanged; see `EndPull`."""
+
+    shard_id: int
+    holder: int
+    epoch: int
+    attempt: int
+    lost_at: int
+
+    @classmethod
+    def of(cls, snapshot: Snapshot, shard: Shard, node_id: int, holder: int) -> HolderPull:
+        owner = shard.owner(node_id)
+        assert owner is not None
+        return cls(shard.id, holder, snapshot.position.epoch, owner.attempt, find_last_loss(shard))
+
+
 class Doubts:
     """Begins with all copies in doubt, or with none. Any thread may use it.
 
@@ -29,6 +46,7 @@ class Doubts:
     - ``reported_at``: the revision from which etcd shows the doubts of this start. None until it does.
     - ``problem``: why the last pull has failed.
     - ``unreached``: the ids of the nodes from which the last pull has failed.
+    - ``uncommitted``: the pulls after a loss that have succeeded, although the metadata may not show that yet.
     - ``changes``: rises with each change of a copy.
     """
 
@@ -39,6 +57,7 @@ class Doubts:
         self.reported_at = None if has_all_shards else 0
         self.problem = ""
         self.unreached: frozenset[int] = frozenset()
+        self.uncommitted: set[HolderPull] = set()
         self.changes = 0
         self._copies: dict[int, DoubtedCopy] = {}
         self._ended_early: dict[int, Hashable] = {}
@@ -103,10 +122,15 @@ class Doubts:
                 return
             self._note_change()
 
-    def note_end_of_pull(self) -> None:
-        """Wakes the reads that wait for a pull after a loss. Only the metadata has that doubt."""
+    def note_holder_pull(self, pull: HolderPull) -> None:
+        """Lets reads pass before the commit, which a read-only cluster refuses."""
         with self._changed:
+            self.uncommitted.add(pull)
             self._note_change()
+
+    def list_unpulled(self, snapshot: Snapshot, shard: Shard, holders: Collection[int]) -> tuple[int, ...]:
+        """Those of these holders from which the node's copy has not pulled yet."""
+        return tuple(i for i in holders if HolderPull.of(snapshot, shard, self._node_id, i) not in self.uncommitted)
 
     def wait_for_change(self, changes: int, timeout: float) -> None:
         """Blocks while ``self.changes`` has this value."""

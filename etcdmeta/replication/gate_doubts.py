@@ -13,6 +13,7 @@ from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.doubts import ReportDoubts
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, ShardUnavailable, StoreClosed
 from etcdmeta.model.doubts import Doubt, find_doubt_after_loss, judge_doubt, list_sources
+from etcdmeta.model.entities import Shard
 from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.doubts import Doubts
@@ -71,10 +72,8 @@ class GateDoubts:
             return None
         shard_id = ticket.shard_id
         shard = snapshot.shard(shard_id)
-        owner = shard.owner(self._node_id)
-        doubt = None if owner is None else find_doubt_after_loss(snapshot, shard, owner)
-        if doubt is not None and self._must_pull_first(ticket, doubt, is_export=is_export):
-            return self._refuse(shard_id, f"until it has pulled from {name_nodes(doubt.sources)}", _LOSS_RULE)
+        if (refusal := self._find_refusal_after_loss(snapshot, shard, ticket, is_export=is_export)) is not None:
+            return refusal
         if not self.doubts or (self._waived_until is not None and not self._waived_until.is_set()):
             return None
         if (copy := self.doubts.find(snapshot, snapshot.group_of_shard(shard_id), shard)) is None:
@@ -87,6 +86,19 @@ class GateDoubts:
         reported_at = self.doubts.reported_at
         if doubt is not None and is_export and (reported_at is None or ticket.revision < reported_at):
             return self._refuse(shard_id, "and the new copy does not know that yet")
+        return None
+
+    def _find_refusal_after_loss(
+        self, snapshot: Snapshot, shard: Shard, ticket: Ticket, *, is_export: bool
+    ) -> ShardUnavailable | None:
+        owner = shard.owner(self._node_id)
+        if owner is None or (doubt := find_doubt_after_loss(snapshot, shard, owner)) is None:
+            return None
+        if ticket.token == PULL_TOKEN:
+            return self._refuse(shard.id, "so it ends the doubt of no other", _LOSS_RULE)
+        doubt = doubt._replace(sources=self.doubts.list_unpulled(snapshot, shard, doubt.sources))
+        if self._must_pull_first(ticket, doubt, is_export=is_export):
+            return self._refuse(shard.id, f"until it has pulled from {name_nodes(doubt.sources)}", _LOSS_RULE)
         return None
 
     def may_wait(self, snapshot: Snapshot, shard_id: int) -> bool:

@@ -87,7 +87,8 @@ def advise_on_absent_holders(snapshot: Snapshot, status: ShardStatus) -> Iterato
         elif not capabilities.impairment:
             if node_id in owner_ids:
                 continue
-            yield Advice(remark=f"Upgrade n{node_id}, so that the owners can pull its points.")
+            if node_id not in snapshot.shard(status.shard_id).damaged_holders:
+                yield Advice(remark=f"Upgrade n{node_id}, so that the owners can pull its points.")
         yield from _give_up_holder(status, node_id, f"only to go on without n{node_id}")
 
 

@@ -48,6 +48,8 @@ def describe_absent_holder(snapshot: Snapshot, shard: Shard, holder_id: int) -> 
         return f"{describe_down(snapshot, holder_id)}, and must be started"
     if capabilities.impairment and not (capabilities.serves_reads and capabilities.is_reachable):
         return f"node {holder_id} must be mended ({capabilities.impairment.summary})"
+    if owner is None and holder_id in shard.damaged_holders:
+        return f"the leftover files of node {holder_id} are damaged"
     if owner is not None and owner.damage:
         return f"the copy on node {holder_id} is damaged, and must heal first"
     return f"node {holder_id} knows no pulls, and must {'be upgraded' if owner is None else 'serve the shard first'}"

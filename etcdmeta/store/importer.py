@@ -483,7 +483,8 @@ class _ImportedRecords:
             shard.id = self._shards.get(shard.id, shard.id)
             if not shard.owners and NO_OWNER in self._nodes:
                 shard.owners.add(node_id=NO_OWNER)
-            del shard.former_owners[:]  # A node that has such files tells the new cluster itself.
+            for name in ("former_owners", "damaged_holders", "salvaged_holders"):
+                shard.ClearField(name)  # A node that has such files tells the new cluster itself.
             for owner in shard.owners:
                 if owner.holders:
                     owner.holders[:] = [self._nodes[node_id] for node_id in owner.holders if node_id in self._nodes]

@@ -245,7 +245,7 @@ def test_any_metadata_is_written_and_read_again(metadata: ClusterMetadata) -> No
         (ContinuousQuery, cluster_document.DocumentQuery, set()),
         (Subscription, cluster_document.DocumentSubscription, set()),
         (ShardGroup, cluster_document.DocumentGroup, {"exceeded_max_size"}),
-        (Shard, cluster_document.DocumentShard, {"former_owners", "named_loss"}),
+        (Shard, cluster_document.DocumentShard, {"former_owners", "named_loss", "damaged_holders", "salvaged_holders"}),
         (ShardOwner, cluster_document.DocumentOwner, {"retries", "faulty_source", "healing_problem"}),
         (CustomRecord, cluster_document.DocumentCustomRecord, {"version"}),
         (User, cluster_document.DocumentUser, set()),

@@ -189,7 +189,7 @@ def test_a_forced_owner_gets_the_tombstones_before_its_first_write(cluster):
     check_that_only_covered_writes_fail(behind, shard)
 
 
-def test_a_holder_with_damaged_rows_gives_its_tombstones_before_it_withdraws(cluster, monkeypatch):
+def test_a_holder_with_damaged_rows_gives_its_tombstones_before_it_pushes(cluster, monkeypatch):
     monkeypatch.setattr("etcdmeta.copies.hand_over.HandOver.choose", lambda *_: {})
     shard, former, owner = move_away(cluster)
     former.stop()
@@ -197,8 +197,9 @@ def test_a_holder_with_damaged_rows_gives_its_tombstones_before_it_withdraws(clu
     harm(cluster, owner, shard, empty_tombstones)
     accept(cluster, owner, shard)
     former.start(grace=DAY)
-    wait_for_pulls(cluster, shard)
+    cluster.wait_for(lambda now: former.id in now.shard(shard.id).damaged_holders)
     check_that_only_covered_writes_fail(owner, shard)
+    assert f"awaits n{former.id}" in cluster.run("shard status").text  # Its rows are still missing.
 
 
 def test_the_owner_pulls_rows_and_tombstones_from_all_holders_and_creates_no_files_there(cluster):

@@ -10,10 +10,10 @@ from etcdmeta.commands.holders import EndPull
 from etcdmeta.commands.leftovers import DeleteLeftovers, MarkShardDropped
 from etcdmeta.commands.replication import MarkMissedWrites
 from etcdmeta.commands.shard import AssignOwner, ShardEdit
-from etcdmeta.errors import Refused, StaleRoute
+from etcdmeta.errors import Refused, ShardUnavailable, StaleRoute
 from etcdmeta.model.doubts import Doubt, find_report
 from etcdmeta.model.holders import find_last_loss
-from etcdmeta.replication.tickets import PULL_ANY_TOKEN
+from etcdmeta.replication.tickets import PULL_ANY_TOKEN, PULL_TOKEN
 from tests.doubt.cluster import Cluster
 from tests.rigs.waiting import wait_until
 from tests.store.worlds import etcd_world
@@ -194,6 +194,80 @@ def test_damaged_leftovers_are_salvaged_for_the_pull_and_then_stay(moved):
     wait_for_problem(moved, 1, "they were damaged")
     discard(moved, 1)
     moved.nodes[1].wait_for()
+
+    # That does not concern later files.
+    moved.store.wait_for(lambda now: not now.leftovers(1).batches)
+    moved.store.begin_copy(moved.shard, 2, 1)
+    moved.wait_status(1, "active")
+    moved.store.remove_owner(moved.shard, 1)
+    moved.nodes[1].wait_for()
+
+
+def test_no_read_waits_for_leftovers_that_a_salvage_does_not_mend(moved):
+    async def meet_the_damage(job):
+        async with moved.nodes[1].gate.export(job.ticket):
+            moved.nodes[1].gate.report_damage(moved.shard, "a bad row")
+
+    moved.nodes[2].copy = meet_the_damage
+    accept_loss(moved, 2)
+    moved.wait_for_doubt(2, Doubt(sources=(), absent=(1,)))
+    assert moved.read(2) == set()
+
+
+def test_owners_do_not_differ_if_a_holder_is_given_up_between_their_pulls(moved):
+    async def copy_unless_from_the_holder(job):
+        if job.source.node_id == 1:
+            raise OSError("the cable is out")
+        await copy(job)
+
+    moved.kill(1)
+    accept_loss(moved, 2)
+    third = moved.add_node()
+    copy, third.copy = third.copy, copy_unless_from_the_holder
+    moved.store.begin_copy(moved.shard, 2, 3)
+    moved.wait_status(3, "active")
+    moved.start_node(1)
+    moved.wait_for_doubt(2, None)
+    moved.kill(1)
+    moved.store.remove_node(1)
+    assert moved.first_answer(3) == moved.read(2) == {"first"}
+
+
+def test_a_copy_that_awaits_an_absent_holder_ends_no_doubt_after_a_crash(moved):
+    moved.kill(1)
+    accept_loss(moved, 2)
+    assert moved.read(2) == set()
+    with (
+        pytest.raises(ShardUnavailable, match="in doubt"),
+        moved.nodes[2].gate.export(moved.ticket(2, token=PULL_TOKEN)),
+    ):
+        pass
+
+
+def test_reads_go_on_after_a_pull_in_a_read_only_cluster(moved):
+    moved.kill(1)
+    accept_loss(moved, 2)
+    moved.store.set_read_only(True)
+    moved.start_node(1)
+    assert moved.first_answer(2) == {"first"}
+    moved.store.set_read_only(False)
+    moved.wait_for_doubt(2, None)
+
+
+def test_a_holder_without_files_needs_no_pull(make):
+    cluster = make(1)
+    cluster.add_node()
+    cluster.store.begin_copy(cluster.shard, 1, 2)
+    cluster.wait_status(2, "active")
+    cluster.store.remove_owner(cluster.shard, 1)
+    end_grace_period(cluster, 1)
+    cluster.nodes[1].wait_for()
+    cluster.nodes[1].stop()
+    cluster.start_node(1, look_every=3600)
+    cluster.nodes[1].hangs = True  # A pull can also lack the room to begin.
+    lose_files(cluster, 2)
+    accept_loss(cluster, 2)
+    assert cluster.first_answer(2) == set()
 
 
 @pytest.mark.parametrize("word", ["discard", "remove the node"])

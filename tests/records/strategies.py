@@ -88,6 +88,8 @@ shards = st.builds(
     last_attempt=ids,
     drop_attempt=ids,
     named_loss=times,
+    damaged_holders=st.lists(ids, max_size=2).map(tuple),
+    salvaged_holders=st.lists(ids, max_size=2).map(tuple),
     former_owners=st.lists(ids, max_size=2).map(tuple),
 )
 groups = st.builds(

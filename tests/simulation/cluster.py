@@ -116,11 +116,12 @@ def count_starts(snapshot, node_id):
 
 
 def list_askable_holders(snapshot, shard, owner):
-    """Those of the owner's holders that are up, can be read and reached, and are no damaged owners."""
+    """Those of the owner's holders that are up, can be read and reached, and are not known to be damaged."""
 
     def can_be_asked(node_id):
         capabilities, other = snapshot.capabilities(node_id), shard.owner(node_id)
-        return capabilities.serves_reads and capabilities.is_reachable and not (other and other.damage)
+        is_damaged = other.damage if other else node_id in shard.damaged_holders
+        return capabilities.serves_reads and capabilities.is_reachable and not is_damaged
 
     return tuple(filter(can_be_asked, owner.holders))
 

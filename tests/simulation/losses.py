@@ -4,10 +4,9 @@ import math
 import time
 from typing import NamedTuple
 
-from etcdmeta.copies import file_deletion, healing
+from etcdmeta.copies import file_deletion
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
 from etcdmeta.demo.census import assign_points
-from etcdmeta.model.holders import DAMAGED_LEFTOVERS, has_salvaged_leftovers
 from tests.simulation.clients import describe_rows, to_line
 from tests.simulation.cluster import list_askable_holders
 from tests.simulation.copies import find_covered
@@ -33,14 +32,10 @@ class Replacement(Injury):
 
 
 class _Loss(NamedTuple):
-    """``held``: the rows and the tombstones of each `Copy` at that time.
-
-    ``withdrawn``: the damaged leftover files whose nodes have ended the pulls, and push the intact rows instead.
-    """
+    """``held``: the rows and the tombstones of each `Copy` at that time."""
 
     at: float
     held: dict
-    withdrawn: set
 
 
 class Losses:
@@ -51,7 +46,6 @@ class Losses:
         self.replacements, self._latest = {}, {}
         cluster.shard_observers.append(self._note_change)
         cluster.etcd.observers.append(lambda _changes: self._update())
-        observe(healing, "withdraw_as_holder", self._note_withdrawal)
         observe(file_deletion, "_may_delete", self._check_deletion)
 
     def allow_replacement(self, shard_id):
@@ -67,16 +61,16 @@ class Losses:
         if (replacement := self.replacements.get(copy.shard_id)) is None:
             return set()
         shard = self._cluster.snapshot.shard(copy.shard_id)
-        is_excused = shard.owner(copy.node.id).holders or self._awaits_push(shard)
+        is_excused = shard.owner(copy.node.id).holders
         return replacement.find_excused(points) if is_excused else set()
 
     def find_unfinished(self):
         """Yields what must not last after a loss."""
         for shard in map(self._cluster.snapshot.shard, self._latest):
-            if self.is_unsettled(shard.id) or self._awaits_push(shard):
+            if self.is_unsettled(shard.id):
                 yield f"the owners of shard {shard.id} still await the points of other nodes"
             for copy in self._list_leftovers(shard):
-                is_kept = not copy.node.is_ready or copy.is_known_damaged or has_salvaged_leftovers(shard, copy.node.id)
+                is_kept = not copy.node.is_ready or copy.is_known_damaged or copy.node.id in shard.salvaged_holders
                 if copy.node.grace < DEFAULT_GRACE_SECONDS and not is_kept:
                     yield f"the leftover files of {copy} stay"
 
@@ -88,22 +82,18 @@ class Losses:
         for owner in cluster.snapshot.shard(shard_id).intact_owners():
             copy = cluster.nodes[owner.node_id].copy(shard_id)
             for other in loss.held:
-                if other is not copy and other not in loss.withdrawn and other.node.id not in owner.holders:
+                if other is not copy and other.node.id not in owner.holders:
                     lack = self._describe_lack(copy, other, loss)
                     require(not lack, f"{copy} does not await node {other.node.id} after a loss, but lacks {lack}")
 
     def _note_change(self, before, after):
-        new = [loss for loss in after.data_losses if loss not in before.data_losses]
-        if any(loss.cause != DAMAGED_LEFTOVERS for loss in new):
+        if any(loss not in before.data_losses for loss in after.data_losses):
             copies = [copy for copy in self._cluster.list_copies(after.id) if not copy.has_damaged_tombstones]
             held = {copy: (set(copy.list_live_rows()), copy.confirmed_tombstones) for copy in copies}
-            self._latest[after.id] = _Loss(scheduler.now, held, set())
+            self._latest[after.id] = _Loss(scheduler.now, held)
             self._checker.figures["losses"] += 1
             for injury in self._checker.list_open_injuries():
                 injury.may_lack_rows |= injury.shard_id == after.id
-
-    def _note_withdrawal(self, node, _context, _snapshot, shard_id):
-        self._latest[shard_id].withdrawn.add(node.copy(shard_id))
 
     def _update(self):
         snapshot = self._cluster.snapshot
@@ -112,7 +102,7 @@ class Losses:
             has_absent = any(
                 each.holders != list_askable_holders(snapshot, shard, each) for each in shard.serving_owners()
             )
-            if has_absent or self._awaits_push(shard):
+            if has_absent:
                 replacement.ended_at = math.inf
             elif replacement.ended_at == math.inf:
                 replacement.ended_at = time.monotonic()
@@ -144,15 +134,6 @@ class Losses:
     def _list_leftovers(self, shard):
         copies = self._cluster.list_copies(shard.id)
         return [copy for copy in copies if copy.rows and not shard.owner(copy.node.id) and not copy.node.is_gone]
-
-    def _awaits_push(self, shard):
-        loss = self._latest.get(shard.id)
-        return loss is not None and any(
-            self._describe_lack(owner, other, loss)
-            for other in loss.withdrawn
-            if not other.has_damaged_tombstones
-            for owner in self._cluster.list_copies(shard.id, shard.serving_owners())
-        )
 
     def _describe_lack(self, copy, other, loss):
         """What the copy lacks of all that the other one has kept since the loss."""

@@ -20,6 +20,7 @@ from etcdmeta.commands.doubts import RecordStart, ReportDoubts
 from etcdmeta.commands.drops import ConfirmDrops
 from etcdmeta.commands.file_check import AnswerFileCheck, RequestFileCheck
 from etcdmeta.commands.hold import ReportFiles, ReportMerge
+from etcdmeta.commands.holders import ReportDamagedLeftovers
 from etcdmeta.commands.job import PauseJob, ResumeJob
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
 from etcdmeta.commands.max_size import ExpireBySize
@@ -108,6 +109,8 @@ def _damage_shards(store):
     store.execute(ReportDamage(shard_id=lost.id, node_id=lost.owners[0].node_id, reason="a row was changed"))
     store.execute(AcceptDamage(shard_id=lost.id, node_id=lost.owners[0].node_id))
     store.execute(ReportHealingProblem(shard_id=lost.id, node_id=lost.owners[0].node_id, problem="no room"))
+    for will_salvage in (True, False):
+        store.execute(ReportDamagedLeftovers(shard_id=lost.id, node_id=former, will_salvage=will_salvage))
 
 
 def _expire_by_size(store):

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from operator import is_
 
 from etcdmeta.agent.service.remote_transfer import RemoteTransfer
@@ -206,18 +206,19 @@ class MapDoubts:
         return described
 
     def _list_shards(self, snapshot: Snapshot, doubts: Doubts) -> pb.Doubts:
-        after_loss = set(self._list_pulling_after_loss(snapshot))
-        listed = pb.Doubts(must_pull=sorted(after_loss))
+        must_pull: dict[int, bool] = {}
         for copy in doubts.list_copies(snapshot) if doubts else ():
-            if copy.shard_id not in after_loss and (found := find_live_shard(snapshot, copy.shard_id)):
+            if found := find_live_shard(snapshot, copy.shard_id):
                 doubt = judge_doubt(snapshot, found[1], self._node_id, copy.pulled)
-                (listed.must_pull if doubt and doubt.sources else listed.may_serve).append(copy.shard_id)
-        return listed
-
-    def _list_pulling_after_loss(self, snapshot: Snapshot) -> Iterator[int]:
+                must_pull[copy.shard_id] = bool(doubt and doubt.sources)
         for shard, owner in self._with_holders.find(snapshot):
-            if (doubt := find_doubt_after_loss(snapshot, shard, owner)) and doubt.sources:
-                yield shard.id
+            if doubt := find_doubt_after_loss(snapshot, shard, owner):
+                has_unpulled = bool(doubts.list_unpulled(snapshot, shard, doubt.sources))
+                must_pull[shard.id] = has_unpulled or must_pull.get(shard.id, False)
+        return pb.Doubts(
+            must_pull=[shard_id for shard_id, must in must_pull.items() if must],
+            may_serve=[shard_id for shard_id, must in must_pull.items() if not must],
+        )
 
 
 def _find_report(snapshot: Snapshot, node_id: int, start: pb.Start) -> DoubtReport:

@@ -101,7 +101,8 @@ class MissingTombstones:
         if cause := file.damage or self._gate.find_untrusted_files(owner, shard_id):
             others = list_possible_holders(snapshot, shard, node_id)
             return (), _refuse_until_repair(shard_id, cause, others) if others else None
-        awaited = [holder for holder in list_holders(snapshot, shard, owner) if holder in file.awaited]
+        # A damaged holder has sent its tombstones before its report, and is about to push its rows.
+        awaited = sorted(file.awaited.intersection(list_holders(snapshot, shard, owner)) - set(shard.damaged_holders))
         fetches = self._start_fetches(snapshot, shard, owner, ticket, awaited) if may_fetch else ()
         return fetches, _refuse_until_return(shard_id, awaited) if awaited else None
 

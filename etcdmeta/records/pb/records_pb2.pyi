@@ -466,7 +466,7 @@ class ShardGroup(_message.Message):
     def __init__(self, id: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., deleted_at: _Optional[int] = ..., truncated_at: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., exceeded_max_size: _Optional[int] = ...) -> None: ...
 
 class Shard(_message.Message):
-    __slots__ = ("id", "owners", "last_attempt", "data_losses", "drop_attempt", "former_owners", "named_loss")
+    __slots__ = ("id", "owners", "last_attempt", "data_losses", "drop_attempt", "former_owners", "named_loss", "damaged_holders", "salvaged_holders")
     ID_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]
     LAST_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
@@ -474,6 +474,8 @@ class Shard(_message.Message):
     DROP_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     FORMER_OWNERS_FIELD_NUMBER: _ClassVar[int]
     NAMED_LOSS_FIELD_NUMBER: _ClassVar[int]
+    DAMAGED_HOLDERS_FIELD_NUMBER: _ClassVar[int]
+    SALVAGED_HOLDERS_FIELD_NUMBER: _ClassVar[int]
     id: int
     owners: _containers.RepeatedCompositeFieldContainer[ShardOwner]
     last_attempt: int
@@ -481,7 +483,9 @@ class Shard(_message.Message):
     drop_attempt: int
     former_owners: _containers.RepeatedScalarFieldContainer[int]
     named_loss: int
-    def __init__(self, id: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[ShardOwner, _Mapping]]] = ..., last_attempt: _Optional[int] = ..., data_losses: _Optional[_Iterable[_Union[DataLoss, _Mapping]]] = ..., drop_attempt: _Optional[int] = ..., former_owners: _Optional[_Iterable[int]] = ..., named_loss: _Optional[int] = ...) -> None: ...
+    damaged_holders: _containers.RepeatedScalarFieldContainer[int]
+    salvaged_holders: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, id: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[ShardOwner, _Mapping]]] = ..., last_attempt: _Optional[int] = ..., data_losses: _Optional[_Iterable[_Union[DataLoss, _Mapping]]] = ..., drop_attempt: _Optional[int] = ..., former_owners: _Optional[_Iterable[int]] = ..., named_loss: _Optional[int] = ..., damaged_holders: _Optional[_Iterable[int]] = ..., salvaged_holders: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class DataLoss(_message.Message):
     __slots__ = ("time", "node_id", "cause")
