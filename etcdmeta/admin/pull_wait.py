@@ -8,6 +8,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from etcdmeta.model.catch_up import find_catch_up_obstacle
+from etcdmeta.model.damage import GIVES_NO_ROWS
 from etcdmeta.model.doubts import find_doubt_after_loss, find_report
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.health import is_copy_advancing
@@ -127,12 +128,18 @@ def _judge_absence(snapshot: Snapshot, shard: Shard, holder_id: int) -> _Outlook
     if not (capabilities.serves_reads and capabilities.is_reachable):
         return _Outlook.NEEDS_OPERATOR
     if owner is None:
-        will_push = holder_id in shard.damaged_holders and can_push(snapshot, holder_id)
-        return _Outlook.MAY_END if will_push else _Outlook.NEEDS_OPERATOR
+        return _Outlook.MAY_END if _will_push_intact_rows(snapshot, shard, holder_id) else _Outlook.NEEDS_OPERATOR
     if is_copy_advancing(snapshot, shard, owner, time.time_ns()):
         return _Outlook.RUNS
     is_stuck = owner.status == OwnerStatus.FAILED and find_catch_up_obstacle(snapshot, shard, owner)
     return _Outlook.NEEDS_OPERATOR if is_stuck and not owner.healing_problem else _Outlook.MAY_END
+
+
+def _will_push_intact_rows(snapshot: Snapshot, shard: Shard, holder_id: int) -> bool:
+    record = snapshot.leftovers(holder_id)
+    problems = [batch.problem for batch in record.batches if shard.id in batch.shards] if record else []
+    gives_nothing = any(problem.startswith(GIVES_NO_ROWS) for problem in problems)
+    return holder_id in shard.damaged_holders and can_push(snapshot, holder_id) and not gives_nothing
 
 
 def _judge_unknown_holder(snapshot: Snapshot, node_id: int, needs_pull: bool) -> Iterator[tuple[_Outlook, str]]:

@@ -242,4 +242,7 @@ def test_leftover_files_with_unreadable_tombstones_give_nothing(cluster, delete_
     lose_new_copy(cluster, shard, new)
     assert shard.read(new) == {}
     wait_for_failed_hand_over(cluster, old, "gives no rows: its tombstones")
-    assert offer_discard(cluster, shard) == [False, False]
+    # The shard stays degraded, and a discard is offered only as the way to go on without these points.
+    assert f"awaits n{old.id}" in cluster.run("shard status").text
+    assert offer_discard(cluster, shard) == [False, True]
+    assert f"gives up what only n{old.id} has" in cluster.run(f"shard explain {shard.id}").text

@@ -10,6 +10,7 @@ import pyarrow.compute as pc
 
 from etcdmeta.dataplane.streams import WORKING, Working
 from etcdmeta.errors import ShardDamaged
+from etcdmeta.model.damage import GIVES_NO_ROWS
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import NO_ROWS, Batch, find_zeroed_keys, int64, keep_newest, last_key
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
@@ -66,7 +67,7 @@ class IntactRows:
             reason = "some are out of order, and may be those of another shard"
         else:
             return
-        raise ShardDamaged(f"the copy is damaged, and gives no rows: {reason}", value=self.shard.id)
+        raise ShardDamaged(f"{GIVES_NO_ROWS}: {reason}", value=self.shard.id)
 
     # --- Reading
 

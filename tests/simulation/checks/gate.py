@@ -29,12 +29,15 @@ class _Knowledge(NamedTuple):
     is_damaged: bool
     pulled: frozenset[int] | None
     """The owners from which a copy in doubt has pulled."""
+    pulled_holders: frozenset[int]
+    """Those from which it has pulled after a loss, although etcd may not show that yet."""
 
     @classmethod
     def of(cls, gate, shard_id):
         snapshot, is_damaged = gate._store.latest(), shard_id in gate.damaged_shards()
         doubted = snapshot.find_shard(shard_id) and find_doubted_copy(gate, snapshot, shard_id)
-        return cls(snapshot, gate._floor.generation, gate._file.starts, is_damaged, doubted and doubted.pulled)
+        holders = frozenset(pull.holder for pull in gate._doubts.doubts.uncommitted if pull.shard_id == shard_id)
+        return cls(snapshot, gate._floor.generation, gate._file.starts, is_damaged, doubted and doubted.pulled, holders)
 
 
 class GateChecks:
@@ -61,6 +64,7 @@ class GateChecks:
         certain = before._replace(starts=after.starts, is_damaged=before.is_damaged and after.is_damaged)
         is_sure = None in (before.pulled, after.pulled)
         certain = certain._replace(pulled=None if is_sure else before.pulled | after.pulled)
+        certain = certain._replace(pulled_holders=before.pulled_holders | after.pulled_holders)
         snapshots = self._cluster.list_snapshots(before.snapshot, after.snapshot)
         objections = [_find_objection(certain._replace(snapshot=each), use, ticket) for each in snapshots]
         admits = f"the gate admits a request to {use.name.lower()} {copy}"
@@ -128,8 +132,8 @@ def _find_doubt_objection(known, use, shard, ticket):
         return ""
     if use is _Use.READ and ticket.revision == NO_REVISION:
         return ""  # A read without etcd may be incomplete.
-    if holders := list_askable_holders(known.snapshot, shard, shard.owner(ticket.node_id)):
-        return f"it has not pulled from node {holders[0]} since a loss"
+    if holders := set(list_askable_holders(known.snapshot, shard, shard.owner(ticket.node_id))) - known.pulled_holders:
+        return f"it has not pulled from node {min(holders)} since a loss"
     if known.pulled is None:
         return ""
     asked = {ticket.node_id, *known.pulled}
