@@ -22,7 +22,7 @@ from etcdmeta.model.doubted_shards import describe_pulling, list_pulling, warn_o
 from etcdmeta.model.doubts import find_report, list_sources
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.health import is_copy_advancing
-from etcdmeta.model.holders import list_possible_holders
+from etcdmeta.model.holders import list_holders, list_possible_holders
 from etcdmeta.model.leftover_files_rules import find_discarded, find_places
 from etcdmeta.model.moves import describe_down, find_live_shard
 from etcdmeta.model.names import list_some, name_nodes, pluralize
@@ -33,6 +33,7 @@ from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.ungated import find_ungated_copies
 from etcdmeta.placement import choose_first_owners
 from etcdmeta.quoting import quote_text
+from etcdmeta.report.data_loss_advice import list_holders_of_ownerless
 from etcdmeta.report.holders import find_doubts_after_losses
 from etcdmeta.report.node_advice import part_to_start
 from etcdmeta.report.plan_disks import find_space_warnings
@@ -116,7 +117,8 @@ def prepare_first_owners(
         question, warnings = _review_chosen_owners(snapshot, nodes)
     else:
         data, warnings = describe_shard_data(snapshot, nodes), []
-        question = f"this makes node {commands[0].node_id} the owner of {data}; data that it does not have is lost"
+        lost = "data that it does not have" + " and cannot pull" * bool(_find_files_to_pull(snapshot, nodes))
+        question = f"this makes node {commands[0].node_id} the owner of {data}; {lost} is lost"
         if snapshot.is_live(commands[0].node_id) is False:
             warnings.append(f"{describe_down(snapshot, commands[0].node_id)}: nobody serves this data until it is back")
     return PreparedChange(store, commands, question, warnings + waiting, together=_OWNERS_PER_TRANSACTION)
@@ -146,9 +148,15 @@ def _review_chosen_owners(snapshot: Snapshot, owners: Mapping[int, int]) -> tupl
         return name_nodes(owners[shard_id] for shard_id in shard_ids)
 
     parts, warnings = [], []
+    if to_pull := _find_files_to_pull(snapshot, owners):
+        holders = name_nodes(node_id for node_ids in to_pull.values() for node_id in node_ids)
+        warnings.append(
+            f"no node owns {describe_shard_data(snapshot, to_pull)}: the new owner gets what former owners still "
+            f"have ({holders}), and the rest is lost"
+        )
     if empty:
         parts.append(f"{pluralize(len(empty), 'shard')} a new, empty owner ({name_owners(empty)})")
-    if lost := [shard_id for shard_id in empty if not _is_just_dropped(snapshot.shard(shard_id))]:
+    if lost := [i for i in empty if i not in to_pull and not _is_just_dropped(snapshot.shard(i))]:
         others = [f"n{node_id}" for node_id, shard_ids in files.items() if not shard_ids.isdisjoint(lost)]
         hint = f" (files are left on {list_some(others)})" if others else ""
         warnings.append(
@@ -157,8 +165,16 @@ def _review_chosen_owners(snapshot: Snapshot, owners: Mapping[int, int]) -> tupl
         )
     if with_files:
         parts.append(f"{pluralize(len(with_files), 'shard')} an owner that still has files ({name_owners(with_files)})")
-        warnings.append(f"no node owns {describe_shard_data(snapshot, with_files)}: what these files lack is lost")
+    if only_files := [shard_id for shard_id in with_files if shard_id not in to_pull]:
+        warnings.append(f"no node owns {describe_shard_data(snapshot, only_files)}: what these files lack is lost")
     return f"this gives {', and '.join(parts)}", warnings
+
+
+def _find_files_to_pull(snapshot: Snapshot, owners: Mapping[int, int]) -> dict[int, list[int]]:
+    """By shard id, the former owners whose points its first owner will get. ``owners``: node by shard id."""
+    pulling = {node_id for node_id in set(owners.values()) if find_report(snapshot, node_id) is not None}
+    holders = {i: list_holders_of_ownerless(snapshot, i) for i, node_id in owners.items() if node_id in pulling}
+    return {shard_id: node_ids for shard_id, node_ids in holders.items() if node_ids}
 
 
 def _is_just_dropped(shard: Shard) -> bool:
@@ -217,6 +233,18 @@ def find_unfinished_pulls(snapshot: Snapshot, shards: Collection[int] | None = N
     """The ids of those of these shards, or of all, of which a copy is in doubt after a loss."""
     found = set[int]().union(*find_doubts_after_losses(snapshot).values())
     return found if shards is None else found.intersection(shards)
+
+
+def find_finished_pulls(snapshot: Snapshot, shards: Collection[int]) -> list[int]:
+    """Of these shards, which have just got a first owner, those whose owner has pulled from all former owners."""
+
+    def has_pulled(shard: Shard, owner: ShardOwner) -> bool:
+        can_pull = find_report(snapshot, owner.node_id) is not None
+        has_holders = bool(list_possible_holders(snapshot, shard, owner.node_id))
+        return can_pull and has_holders and not list_holders(snapshot, shard, owner)
+
+    found = filter(None, map(snapshot.find_shard, shards))
+    return [shard.id for shard in found if any(has_pulled(shard, owner) for owner in shard.serving_owners())]
 
 
 @names_cluster

@@ -21,6 +21,7 @@ from etcdmeta.report.copy_advice import cancel_copy, list_serving_owners
 
 _ABSENT = (NodeAvailability.DOWN, NodeAvailability.GONE)
 _INCOMPLETE = (OwnerStatus.FAILED, OwnerStatus.COPYING)
+_NO_NODE = 0
 
 
 def was_deleted_for_size(status: ShardStatus) -> bool:
@@ -75,6 +76,11 @@ def list_down_former_owners(snapshot: Snapshot, status: ShardStatus) -> list[int
     shard = snapshot.shard(status.shard_id)
     holders = list_possible_holders(snapshot, shard, shard.serving_owners()[0].node_id)
     return [node_id for node_id in holders if shard.owner(node_id) is None and snapshot.is_live(node_id) is False]
+
+
+def list_holders_of_ownerless(snapshot: Snapshot, shard_id: int) -> list[int]:
+    """The former owners of a shard without owners that may still have files which nobody has given up."""
+    return list_possible_holders(snapshot, snapshot.shard(shard_id), _NO_NODE)
 
 
 def advise_on_last_damaged_copy(snapshot: Snapshot, status: ShardStatus) -> list[Advice]:

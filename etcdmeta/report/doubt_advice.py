@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from etcdmeta.model.deletions import can_delete_points
 from etcdmeta.model.health import OwnerDetails, ShardStatus
 from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
@@ -28,6 +29,8 @@ def explain_doubt(snapshot: Snapshot, shard_id: int, owner: OwnerDetails) -> Ite
     for holder_id in owner.absent_holders:
         cause = describe_absent_holder(snapshot, snapshot.shard(shard_id), holder_id)
         yield f"After a loss, its reads can lack points until it has pulled from n{holder_id}: {cause}."
+    if owner.absent_holders and can_delete_points(snapshot, owner.node_id):
+        yield "If it may have lost tombstones, it also refuses writes until then."
     if owner.pull_problem:
         yield f"A pull of its node has failed: {quote_text(owner.pull_problem)}."
 

@@ -299,8 +299,9 @@ def _find_removed_subjects(snapshot: Snapshot, plan: MovePlan) -> Iterator[Node]
 def _lacks_other_owner(snapshot: Snapshot, node_id: int, shard_ids: Iterable[int]) -> bool:
     """Whether one of the shards will still exist without this node, but have no intact owner."""
     for group, shard in filter(None, (find_live_shard(snapshot, shard_id) for shard_id in shard_ids)):
-        # A group is deleted together with its last owner.
-        group_stays = any(o.node_id != node_id or each.id != shard.id for each in group.shards for o in each.owners)
+        # A group is deleted together with its last owner, but only if that one serves.
+        owners = [(each.id, owner.node_id, owner.serves) for each in group.shards for owner in each.owners]
+        group_stays = owners != [(shard.id, node_id, True)]
         if group_stays and all(owner.node_id == node_id for owner in shard.intact_owners()):
             return True
     return False

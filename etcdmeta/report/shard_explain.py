@@ -24,6 +24,8 @@ from etcdmeta.commands.shard import (
 )
 from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.catch_up import NoCatchUp, why_no_catch_up
+from etcdmeta.model.deletions import can_delete_points
+from etcdmeta.model.doubts import find_report
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import DataLoss, ShardOwner
 from etcdmeta.model.health import (
@@ -37,6 +39,7 @@ from etcdmeta.model.health import (
     shown_reason,
     shown_status,
 )
+from etcdmeta.model.holders import list_possible_holders
 from etcdmeta.model.moves import MoveState, PlannedMove, find_active_moves
 from etcdmeta.model.names import format_policy, format_size, name_nodes, pluralize
 from etcdmeta.model.plans import PlanState, name_kind
@@ -45,7 +48,7 @@ from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.verification_results import last_verified
 from etcdmeta.quoting import quote_text
 from etcdmeta.report.advice import Advice, without_repeats
-from etcdmeta.report.data_loss_advice import is_served_only_damaged, list_down_former_owners
+from etcdmeta.report.data_loss_advice import is_served_only_damaged, list_down_former_owners, list_holders_of_ownerless
 from etcdmeta.report.doubt_advice import explain_doubt
 from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.listing import Listing
@@ -219,8 +222,8 @@ def explain_shard(
         status,
         why=[
             _describe_shard(status),
-            *_explain_health(status),
-            *_explain_damage(status),
+            *_explain_health(snapshot, status),
+            *_explain_damage(snapshot, status),
             *_explain_down_former_owners(snapshot, status),
             *explain_misplaced(snapshot, status, now),
             *(f"Problem: {reported.describe()}." for reported in problems),
@@ -297,15 +300,16 @@ def _describe_data_loss(loss: DataLoss) -> str:
     return f"Points written before {format_time_to_second(loss.time)} may be missing: n{loss.node_id} {loss.cause}."
 
 
-def _explain_health(status: ShardStatus) -> tuple[str, ...]:
+def _explain_health(snapshot: Snapshot, status: ShardStatus) -> tuple[str, ...]:
     """Return the rule of `etcdmeta.model.health` that determines the health, with the numbers of this shard."""
     if status.is_deleted:
         return ()
     policy_wants = f"the policy wants {status.wanted}"
     if not status.owners:
+        data, new_owner = _describe_data_without_owners(snapshot, status.shard_id)
         return (
-            f"It has no owners, but {policy_wants}. There is no copy of its data in this cluster.",
-            "New points for it have no place until a repair gives it an empty owner.",
+            f"It has no owners, but {policy_wants}. {data}.",
+            f"New points for it have no place until a repair gives it {new_owner}.",
         )
     owners = pluralize(len(status.owners), "owner")
     serving = f"{status.ready} of its {owners} {'serve' if status.ready > 1 else 'serves'} it; {policy_wants}."
@@ -337,6 +341,17 @@ def _explain_health(status: ShardStatus) -> tuple[str, ...]:
             return (serving,)
 
 
+def _describe_data_without_owners(snapshot: Snapshot, shard_id: int) -> tuple[str, str]:
+    """Return what is left of the data, and the kind of owner that a repair assigns."""
+    holders = list_holders_of_ownerless(snapshot, shard_id)
+    if not holders:
+        return "There is no copy of its data in this cluster", "an empty owner"
+    data = f"Former owners may still have files of it: {name_nodes(holders)}"
+    if all(find_report(snapshot, node.id) for node in snapshot.nodes()):
+        return data, "an owner, which pulls what they have"
+    return data, "an owner. Name a node with the files as --owner, because not all nodes can pull"
+
+
 def _list_serving_rules(status: ShardStatus) -> Iterator[str]:
     """Say when an owner serves a shard, with the exceptions that apply to this one."""
     serving_statuses = " or ".join(name for name in OWNER_STATUSES if name in SERVING_STATUSES)
@@ -357,7 +372,7 @@ def _list_serving_rules(status: ShardStatus) -> Iterator[str]:
         yield "So writes to this shard fail."
 
 
-def _explain_damage(status: ShardStatus) -> Iterator[str]:
+def _explain_damage(snapshot: Snapshot, status: ShardStatus) -> Iterator[str]:
     """Say for each damaged owner what is wrong, and what becomes of its copy."""
     intact = " or ".join(f"n{owner.node_id}" for owner in status.owners if owner.record.has_intact_copy)
     for owner in () if status.is_deleted else status.owners:
@@ -366,7 +381,9 @@ def _explain_damage(status: ShardStatus) -> Iterator[str]:
             continue
         yield f"The copy on {node} is damaged: {record.damage}."
         if record.serves and not status.ready and owner.is_up:
-            writes = f"Writes wait for {intact}" if intact else "Writes continue if its files allow"
+            writes = (
+                f"Writes wait for {intact}" if intact else _describe_writes(snapshot, status.shard_id, owner.node_id)
+            )
             yield f"{node} refuses the reads that touch the damage, and discards nothing by itself. {writes}."
         if owner.storage_problem:
             yield f"{node} can neither remove the damaged parts nor heal now: {owner.storage_problem.summary}."
@@ -381,6 +398,13 @@ def _explain_damage(status: ShardStatus) -> Iterator[str]:
                 yield f"It heals by itself when {intact}, which has an intact copy, is started."
             else:
                 yield f"It heals by itself from {intact}" + ("." if owner.is_up else f" when {node} is back.")
+
+
+def _describe_writes(snapshot: Snapshot, shard_id: int, node_id: int) -> str:
+    """For a damaged last copy. The metadata does not show whether it has lost tombstones that can return."""
+    if can_delete_points(snapshot, node_id) and list_possible_holders(snapshot, snapshot.shard(shard_id), node_id):
+        return "Writes continue if its files allow, but are refused if it may have lost tombstones"
+    return "Writes continue if its files allow"
 
 
 def _explain_down_former_owners(snapshot: Snapshot, status: ShardStatus) -> Iterator[str]:

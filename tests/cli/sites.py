@@ -219,7 +219,7 @@ QUOTES = {
     "A shard has lost its last owner": Quotes(
         shard_status=["no owners"],
         health=["1 shard unavailable"],
-        shard_explain=["no copy of its data"],
+        shard_explain=["Former owners may still have files"],
         node_show=[],
     ),
     "Two drains overlap, and no node is free": Quotes(

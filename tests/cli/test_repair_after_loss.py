@@ -100,6 +100,8 @@ def test_the_advice_gives_up_a_holder_that_is_down_and_has_not_listed_its_files(
     discard = f"cluster delete-files {marked.node_id} --shard {shard.id} --discard"
     assert discard in rig.do(f"shard explain {shard.id}")
     assert rig.run(f"shard repair {shard.id}").code == 8
+    dry_run = rig.do(f"{discard} --dry-run")
+    assert ("will not hand over" in dry_run, "no such leftover files" in dry_run) == (True, False)
     rig.run(f"{discard} --yes")
     rig.do(f"shard repair {shard.id}")
 
@@ -113,3 +115,11 @@ def test_a_repair_names_a_former_owner_that_is_down(rig, shard):
         query(last, shard)
     rig.wait_for(lambda now: now.shard(shard.id).owner(last.node_id).damage)
     assert f"start n{former.node_id} first, if you can" in rig.run(f"shard repair {shard.id} --dry-run").text
+
+
+def test_a_repair_says_that_a_first_owner_pulls_and_when_it_has(rig, shard):
+    remove_all_owners(rig, shard)
+    assert "and cannot pull is lost" in rig.do(f"shard repair {shard.id} --owner 1 --dry-run")
+    said = rig.do(f"shard repair {shard.id} --yes")
+    assert ("gets what former owners still have (n1, n2)" in said, "this data is lost" in said) == (True, False)
+    assert "pulled what the former owners had of 1 shard" in said

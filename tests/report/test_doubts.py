@@ -15,10 +15,11 @@ from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.moves import MoveStep, allowed_sources, assess_move
 from etcdmeta.model.plans import Move, PlanKind, PlanState
 from etcdmeta.model.retargeting import find_retargeting
+from etcdmeta.model.verification_record import Verification
 from etcdmeta.placement.layout import PlanDraft
 from etcdmeta.records import keys
 from etcdmeta.report.hold_notices import describe_removed_files
-from etcdmeta.report.leftover_notices import describe_files_of_removed_node
+from etcdmeta.report.leftover_notices import describe_files_of_removed_node, describe_moved_files
 from etcdmeta.report.nodes import format_node_state, make_node_listing
 from etcdmeta.report.plan_review import review_plan
 from etcdmeta.report.shard_json import make_status_listing
@@ -261,3 +262,28 @@ def test_a_former_owner_should_be_started_before_damage_is_given_up():
     assert "start n3 first, if you can" in " ".join(explain(cluster).why)
     assert suggest(cluster) == (BY_HAND, "node show 3", "shard repair 1")
     assert not suggest(with_former_owners((3,), owner(1), owner(2), down=3))
+
+
+def test_former_owners_may_have_the_data_of_a_shard_without_owners():
+    cluster = with_former_owners((2, 4), gone=4)
+    assert "may still have files of it: n2. " in " ".join(explain(cluster).why)
+    assert "--owner" in " ".join(explain(cluster).why)
+    assert "which pulls what they have" in " ".join(explain(cluster.doubt(1).doubt(2).doubt(3)).why)
+    assert "no copy of its data" in " ".join(explain(with_former_owners((4,), gone=4)).why)
+
+
+@pytest.mark.parametrize(("status", "group_stays"), [("failed", True), ("active", False)])
+def test_the_files_of_the_last_owner_stay_as_long_as_their_group(status, group_stays):
+    notice = describe_moved_files(gated(owner(1, status)).doubt(1).snapshot(), {1: [1]})
+    assert ("as long as no owner serves" in notice) == ("--discard" in notice) == group_stays
+
+
+@pytest.mark.parametrize("deletes_points", [True, False])
+def test_a_node_that_deletes_points_may_refuse_writes_after_a_loss(deletes_points):
+    record = Verification(node_id=1, starts=1, deletion_offer=int(deletes_points))
+    damaged, repaired, alone = with_former_owners((3,), last(1)), after_loss(down=3), gated(last(1))
+    for cluster in (damaged, repaired, alone):
+        cluster.put(keys.verification(1), record)
+    assert ("tombstones" in " ".join(explain(damaged).why)) == deletes_points
+    assert ("refuses writes" in " ".join(explain(repaired).owners[0].waits_for)) == deletes_points
+    assert "tombstones" not in " ".join(explain(alone).why)

@@ -19,6 +19,7 @@ from etcdmeta.cli.runtime.exit_codes import PARTLY_DONE, PartlyDone
 from etcdmeta.cli.runtime.parse import parse_patience
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.commands.hold import ReleaseFiles
+from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles
 from etcdmeta.copies.merging import PATIENCE_SECONDS, merge_copies, require_mergeable
 from etcdmeta.model.files_after_restore_rules import merge_status, was_restored
 from etcdmeta.model.names import pluralize
@@ -104,7 +105,14 @@ def delete_files(
         session.note("no node has listed such files; nothing changed")
     elif session.dry_run or session.flags.get("yes"):
         session.note(f"without --dry-run {change.question}" if session.dry_run else change.question)
-    execute(session, *change.commands, show=make_files_listing, question=change.question)
+    commands = change.commands
+    if session.dry_run:  # It plans each command alone, so none finds the files that an earlier one would list.
+        unlisted = {command.node_id for command in commands if isinstance(command, DiscardShardFiles)}
+        later = [
+            command for command in commands if isinstance(command, DeleteLeftovers) and command.node_id in unlisted
+        ]
+        commands = [command for command in commands if command not in later or store.plan(command).changed]
+    execute(session, *commands, show=make_files_listing, question=change.question)
     if change.commands and not session.dry_run:
         session.note("the nodes do that in the background; `etcdmeta cluster files` shows what is left, and why")
     return PARTLY_DONE if change.is_partial and not session.dry_run else 0

@@ -14,6 +14,7 @@ from etcdmeta.admin.prepared import PreparedChange
 from etcdmeta.admin.shards import (
     describe_owner_copy,
     find_accepted_damage,
+    find_finished_pulls,
     find_unfinished_pulls,
     merge_after_damage,
     prepare_cancel,
@@ -214,6 +215,8 @@ def repair(
     with_loss = assigned | accepted | find_unfinished_pulls(session.store().latest(), shards)
     problems = _merge_copies(session, with_loss, accepted)
     before = session.store().latest()
+    if session.output.is_table and (pulled := find_finished_pulls(before, assigned.difference(problems))):
+        session.output.print_message(f"pulled what the former owners had of {pluralize(len(pulled), 'shard')}")
     # A plan would wait for ever for a source whose pull keeps failing.
     stuck = {shard.id for shard in filter(None, map(before.find_shard, problems)) if list_pulling(before, shard)}
     try:
