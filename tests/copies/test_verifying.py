@@ -68,6 +68,12 @@ def hold(node, shard_id):
     return released
 
 
+@pytest.fixture
+def _without_pulls(monkeypatch):
+    """As on nodes that know no pulls. Otherwise a forced owner would fetch the rows before they are pushed."""
+    monkeypatch.setattr("etcdmeta.model.doubts.find_report", lambda *_: None)
+
+
 def force(cluster, shard_id, winner, loser):
     """The way out that `shard explain` offers if the only complete copy is gone."""
     cluster.store.fail_owner(shard_id, winner.id, "missed writes")
@@ -267,6 +273,7 @@ def test_the_newest_shards_are_verified_after_a_start_of_either_owner(cluster):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("_without_pulls")
 def test_an_owner_that_returns_after_a_forced_change_shares_its_rows(cluster):
     shard, _, _ = (cluster.create_shard(hours) for hours in (30, 20, 10))
     one, two = cluster.nodes.values()
@@ -370,6 +377,7 @@ def test_lasting_problems_are_reported_once_and_end_with_a_success(cluster):
 
 
 @long
+@pytest.mark.usefixtures("_without_pulls")
 def test_urgent_work_does_not_wait_behind_a_long_shard(cluster):
     forced, asked, _, endless = (cluster.create_shard(hours) for hours in (40, 30, 20, 10))
     one, two = cluster.nodes.values()
