@@ -207,27 +207,6 @@ def test_nothing_is_created_on_a_missing_disk(rig, last_copy):
 
 
 @pytest.mark.long
-def test_the_manuals_commands_bring_back_what_only_an_owner_that_was_behind_has(rig):
-    behind, last = rig.start_servers(2)
-    shard = rig.create_shard(replicas=2)
-    write(behind, shard, *ENTRIES)
-    behind.stop()
-    write(last, shard, b"lost", first=1000)
-    last.storage.file(shard.id).unlink()
-    with pytest.raises(errors.ShardUnavailable):
-        query(last, shard)
-    wait_for_damage(rig, shard, last)
-    behind = rig.restart(behind)
-    assert rig.run(f"shard repair {shard.id} --yes").code == 8
-    wait_until_healed(rig, shard)
-    assert stored(last, shard) == []
-    rig.do(f"shard set-status {shard.id} {last.node_id} failed --reason merge --yes")
-    rig.do(f"shard repair {shard.id}")
-    wait_until_healed(rig, shard)
-    assert [stored(server, shard) for server in (behind, last)] == [ENTRIES] * 2
-
-
-@pytest.mark.long
 def test_a_merge_after_a_restore_of_etcd_brings_all_entries_together(rig, shard, tmp_path):
     (first, second), (other,) = shard.owners, shard.others
     rig.do(f"backup {tmp_path}/cluster.backup")

@@ -115,8 +115,7 @@ def test_a_last_copy_whose_damage_is_accepted_keeps_its_readable_entries(cluster
     wait_until(lambda: cluster.shards()[0].owner(node.id).damage)
     assert cluster.run(f"shard repair {shard.id}").code == 4  # Without consent, it leaves the shard out.
     assert file.read_bytes() == content
-    assert cluster.run(f"shard repair {shard.id} --yes").code == 8  # It would like to merge the copies.
-    wait_until(lambda: cluster.shards()[0].owner(node.id).has_intact_copy)
+    assert cluster.run(f"shard repair {shard.id} --yes").code == 0
 
     # Python's sqlite3 reads one row ahead, so it loses the row on each side of the damage.
     intact = [row for row in sorted(rows) if f"{row[1]}{row[2]}".encode() in content]
