@@ -102,7 +102,7 @@ class AddHolder(Command):
 
 
 class ReportDamagedLeftovers(Command):
-    """Records that the leftover files of a holder are damaged. Either way they stay until they are discarded.
+    """Records that the leftover files of a holder are damaged. They then stay until they are discarded.
 
     If the node ``will_salvage`` them for the pull, it joins the shard's ``salvaged_holders``. Otherwise it joins the
     ``damaged_holders``, for which no read waits.

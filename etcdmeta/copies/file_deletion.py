@@ -205,8 +205,9 @@ class FileDeletion(NodeJob):
                 context.commits.try_once(AddHolder(shard_id=shard_id, node_id=context.node_id, epoch=epoch))
 
     def _withdraw_without_files(self, seen: Snapshot, snapshot: Snapshot, findings: Findings) -> None:
-        """An empty pull would do, but not on a full disk, and not from a node that cannot be pulled from.
+        """Ends the pulls from this node for the shards of which it has no files.
 
+        An owner with a full disk cannot begin even an empty pull, and some nodes cannot be pulled from.
         ``seen`` is from before the look. The findings leave out a shard that the node has owned since then.
         """
         with_files = {*findings.unowned, *findings.kept}
@@ -285,7 +286,7 @@ class FileDeletion(NodeJob):
 
 
 def _find_shards_with_loss(snapshot: Snapshot, shard_ids: Collection[int]) -> set[int]:
-    """Reads the groups as messages, because a model of each shard would take ten times as long."""
+    """Those of these shards that have had a loss. It reads messages, because a model of each shard is slow."""
     tables = snapshot.tables
     rows = (tables.groups[group_id] for group_id in {tables.shards[shard_id] for shard_id in shard_ids})
     shards = (shard for value, *_ in rows for shard in parse_group(value).shards)

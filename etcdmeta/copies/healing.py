@@ -259,10 +259,10 @@ class Healing(NodeJob):
             await context.commits.commit(EndDamage(shard_id=shard_id, node_id=context.node_id, attempt=owner.attempt))
 
     async def _give_what_is_intact(self, snapshot: Snapshot, shard_id: int) -> None:
-        """For damaged leftover files, for which the owners wait after a loss. No pull passes the damage.
+        """Lets the owners get the intact points of damaged leftover files, from which no pull succeeds.
 
-        A node that can push does that instead, because it needs no space, and changes no file. Any other salvages them
-        once. If they are damaged again, its salvage does not mend such files.
+        A node that can push only reports the damage, because its push needs no space and changes no file. Any other
+        node salvages the files once. If they are damaged again, it reports that they cannot be pulled from.
         """
         context = self._context
         will_salvage = context.sharing is None and shard_id not in self._salvaged_leftovers
@@ -276,7 +276,10 @@ class Healing(NodeJob):
             log.warning("salvaged the leftover files of shard %d, so that its owners can pull", shard_id)
 
     async def _give_tombstones(self, snapshot: Snapshot, shard_id: int) -> None:
-        """The owners confirm writes as soon as the damage is reported. One that is down leaves that to the others."""
+        """Sends the readable tombstones to the owners, which confirm writes as soon as the damage is reported.
+
+        An owner that is down is left out if another one serves.
+        """
         if (give := self._context.give_tombstones) is None:
             return
         group, shard = snapshot.group_of_shard(shard_id), snapshot.shard(shard_id)
@@ -335,7 +338,7 @@ def _describe_problem(error: Exception) -> str:
 
 
 def _is_awaited_leftover(context: JobContext, snapshot: Snapshot, shard_id: int) -> bool:
-    """A node that can neither push nor be pulled from leaves its files as they are."""
+    """Whether an owner waits for these leftover files. False if the node can neither push nor be pulled from."""
     if context.sharing is None and context.doubt_keeper is None:
         return False
     node_id = context.node_id
