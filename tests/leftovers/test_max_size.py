@@ -10,7 +10,7 @@ from etcdmeta.commands.cluster import SetReadOnly
 from etcdmeta.commands.group_maintenance import ExpireShardGroups
 from etcdmeta.commands.hold import HoldCluster
 from etcdmeta.commands.max_size import ExpireBySize
-from etcdmeta.errors import NodeAlreadyRunning, ShardDamaged, ShardUnavailable
+from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.model.durations import HOUR, MINUTE
 from etcdmeta.node import DataPoint
 from etcdmeta.replication.tickets import make_destination
@@ -52,18 +52,10 @@ def delete_for_size(store, count=1):
 
 
 def open_new_gate(site):
-    """Returns node 1 with a gate that knows only what is in its files. A deletion may still be leaving the old one."""
+    """Returns node 1 with a gate that knows only what is in its files."""
     node = site.nodes[1]
     node.store = site.store
-
-    def try_to_open():
-        try:
-            node.open_gate()
-        except NodeAlreadyRunning:
-            return False
-        return True
-
-    wait_until(try_to_open)
+    node.open_gate()
     return node
 
 

@@ -4,8 +4,8 @@ import shutil
 from dataclasses import replace
 
 from etcdmeta.copies.copying import Copying, ShardTransfer
-from etcdmeta.replication import Gate
 from tests.replication.database import Database, Point
+from tests.rigs.gates import open_gate_when_free
 from tests.rigs.parts import SHORT_TIMES
 
 TIMES = replace(SHORT_TIMES, first_retry=0.02, raise_start_count=0.02, file_search=3600)
@@ -28,7 +28,8 @@ class LogNode(ShardTransfer):
 
     def open_gate(self, **options):
         self.stop()
-        self.gate = Gate(self.store, self.id, self.folder / "gate", **{"shard_exists": self.exists, **options})
+        options = {"shard_exists": self.exists, **options}
+        self.gate = open_gate_when_free(self.store, self.id, self.folder / "gate", **options)
 
     def start(self, **times):
         self._copying = Copying(self.store, self.id, self, gate=self.gate, grace=0, times=replace(TIMES, **times))

@@ -6,7 +6,7 @@ from contextlib import contextmanager, nullcontext
 
 from etcdmeta.copies.copying import Copying, ShardTransfer
 from etcdmeta.copies.sharing import ShareResult
-from etcdmeta.replication import Gate
+from tests.rigs.gates import open_gate_when_free
 from tests.rigs.waiting import TIMEOUT, wait_until
 
 
@@ -44,7 +44,7 @@ class Node(ShardTransfer):
     def open_gate(self, **options):
         if self.gate:
             self.gate.close()
-        gate = Gate(self.store, self.id, self.gate_file, shard_exists=self.exists, **options)
+        gate = open_gate_when_free(self.store, self.id, self.gate_file, shard_exists=self.exists, **options)
         self.gate = self._rig.resources.enter_context(gate)
 
     def start(self, transfer=None, **options):
