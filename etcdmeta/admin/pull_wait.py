@@ -43,7 +43,7 @@ class _Step(NamedTuple):
 class PullWait:
     """One object serves all waits of a repair, so that a pull that keeps failing is awaited only once.
 
-    ``only_by_pull``: the shards that nothing else merges, so that a node which knows no pulls is a problem.
+    ``only_by_pull``: the shards that nothing else merges, so that a node which cannot pull is a problem.
     """
 
     def __init__(self, shard_ids: Collection[int], only_by_pull: Collection[int] = ()) -> None:
@@ -102,7 +102,7 @@ def _judge(snapshot: Snapshot, shard: Shard, owner: ShardOwner, needs_pull: bool
     elif report is None:
         # A former owner that can push does so at once for an owner that cannot pull.
         will_push = any(shard.owner(i) is None and snapshot.is_live(i) and can_push(snapshot, i) for i in holders)
-        text = f"{node} knows no pulls, and must be upgraded to get the points of {name_nodes(holders)}"
+        text = f"{node} cannot pull, and must be upgraded to get the points of {name_nodes(holders)}"
         yield _Outlook.MAY_END if will_push else _Outlook.NEEDS_OPERATOR, text
     elif doubt := find_doubt_after_loss(snapshot, shard, owner):
         if doubt.sources:
@@ -123,7 +123,7 @@ def _find_obstacle(snapshot: Snapshot, node_id: int, pull_problem: str) -> str:
 
 
 def _judge_absence(snapshot: Snapshot, shard: Shard, holder_id: int) -> _Outlook:
-    """An owner that is damaged, or knows no pulls, can be asked as soon as it has an intact copy."""
+    """An owner that is damaged, or does not support pulls, can be asked as soon as it has an intact copy."""
     owner, capabilities = shard.owner(holder_id), snapshot.capabilities(holder_id)
     if not (capabilities.serves_reads and capabilities.is_reachable):
         return _Outlook.NEEDS_OPERATOR
@@ -150,4 +150,4 @@ def _judge_unknown_holder(snapshot: Snapshot, node_id: int, needs_pull: bool) ->
     elif find_report(snapshot, node_id) is not None:
         yield _Outlook.MAY_END, text
     elif needs_pull:
-        yield _Outlook.NEEDS_OPERATOR, f"{text}; it knows no pulls, and must be upgraded"
+        yield _Outlook.NEEDS_OPERATOR, f"{text}; it does not support pulls, and must be upgraded"

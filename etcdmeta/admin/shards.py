@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Set
 from dataclasses import replace
 
 from etcdmeta.admin.hints import names_cluster
@@ -143,31 +143,42 @@ def _review_chosen_owners(snapshot: Snapshot, owners: Mapping[int, int]) -> tupl
     files = {report.node_id: report.shard_ids.difference(report.discarded) for report in reports}
     with_files = [shard_id for shard_id, node_id in owners.items() if shard_id in files.get(node_id, ())]
     empty = sorted(owners.keys() - set(with_files))
+    parts = [
+        f"{pluralize(len(shard_ids), 'shard')} {kind} ({name_nodes(owners[shard_id] for shard_id in shard_ids)})"
+        for shard_ids, kind in ((empty, "a new, empty owner"), (with_files, "an owner that still has files"))
+        if shard_ids
+    ]
+    to_pull = _find_files_to_pull(snapshot, owners)
+    lost = [i for i in empty if i not in to_pull and not _is_just_dropped(snapshot.shard(i))]
+    only_files = [shard_id for shard_id in with_files if shard_id not in to_pull]
+    return f"this gives {', and '.join(parts)}", _warn_of_lost_data(snapshot, files, to_pull, lost, only_files)
 
-    def name_owners(shard_ids: Collection[int]) -> str:
-        return name_nodes(owners[shard_id] for shard_id in shard_ids)
 
-    parts, warnings = [], []
-    if to_pull := _find_files_to_pull(snapshot, owners):
+def _warn_of_lost_data(
+    snapshot: Snapshot,
+    files: Mapping[int, Set[int]],
+    to_pull: Mapping[int, list[int]],
+    lost: list[int],
+    only_files: list[int],
+) -> list[str]:
+    """One warning for each way in which shards get their first owner. ``files``: the leftover shards by node id."""
+    warnings = []
+    if to_pull:
         holders = name_nodes(node_id for node_ids in to_pull.values() for node_id in node_ids)
         warnings.append(
             f"no node owns {describe_shard_data(snapshot, to_pull)}: the new owner gets what former owners still "
             f"have ({holders}), and the rest is lost"
         )
-    if empty:
-        parts.append(f"{pluralize(len(empty), 'shard')} a new, empty owner ({name_owners(empty)})")
-    if lost := [i for i in empty if i not in to_pull and not _is_just_dropped(snapshot.shard(i))]:
+    if lost:
         others = [f"n{node_id}" for node_id, shard_ids in files.items() if not shard_ids.isdisjoint(lost)]
         hint = f" (files are left on {list_some(others)})" if others else ""
         warnings.append(
             f"no node owns {describe_shard_data(snapshot, lost)}: this data is lost, "
             f"unless you name a node with the files as the owner{hint}"
         )
-    if with_files:
-        parts.append(f"{pluralize(len(with_files), 'shard')} an owner that still has files ({name_owners(with_files)})")
-    if only_files := [shard_id for shard_id in with_files if shard_id not in to_pull]:
+    if only_files:
         warnings.append(f"no node owns {describe_shard_data(snapshot, only_files)}: what these files lack is lost")
-    return f"this gives {', and '.join(parts)}", warnings
+    return warnings
 
 
 def _find_files_to_pull(snapshot: Snapshot, owners: Mapping[int, int]) -> dict[int, list[int]]:

@@ -60,7 +60,7 @@ class HandOver:
         return chosen
 
     def _cannot_be_pulled(self, snapshot: Snapshot, shard: Shard) -> bool:
-        """Whether the files are damaged, or an owner that lacks their points knows no pulls."""
+        """Whether the files are damaged, or an owner that lacks their points cannot pull."""
         lacking = list_lacking_owners(shard, self._context.node_id)
         has_old_owner = any(find_report(snapshot, owner.node_id) is None for owner in lacking)
         is_old_holder = bool(lacking) and self._context.doubt_keeper is None

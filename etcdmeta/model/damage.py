@@ -11,7 +11,7 @@ from etcdmeta.model.snapshot import Snapshot
 DELETED_FOR_SIZE: Final = "its files were deleted for the max size of its policy"
 """The reason for the damage of a copy that restored metadata lists, although the node has deleted it for size."""
 GIVES_NO_ROWS: Final = "the copy is damaged, and gives no rows"
-"""Begins the problem of a push that no repetition can help."""
+"""The start of the error message of a push that would fail again on each retry."""
 
 
 def has_other_intact_copy(shard: Shard, node_id: int, snapshot: Snapshot | None = None) -> bool:

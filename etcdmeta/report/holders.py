@@ -52,4 +52,5 @@ def describe_absent_holder(snapshot: Snapshot, shard: Shard, holder_id: int) -> 
         return f"the leftover files of node {holder_id} are damaged"
     if owner is not None and owner.damage:
         return f"the copy on node {holder_id} is damaged, and must heal first"
-    return f"node {holder_id} knows no pulls, and must {'be upgraded' if owner is None else 'serve the shard first'}"
+    remedy = "be upgraded" if owner is None else "serve the shard first"
+    return f"node {holder_id} does not support pulls, and must {remedy}"

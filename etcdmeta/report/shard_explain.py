@@ -345,7 +345,7 @@ def _describe_data_without_owners(snapshot: Snapshot, shard_id: int) -> tuple[st
     """Return what is left of the data, and the kind of owner that a repair assigns."""
     holders = list_holders_of_ownerless(snapshot, shard_id)
     if not holders:
-        return "There is no copy of its data in this cluster", "an empty owner"
+        return "The metadata shows no copy of its data", "an empty owner"
     data = f"Former owners may still have files of it: {name_nodes(holders)}"
     if all(find_report(snapshot, node.id) for node in snapshot.nodes()):
         return data, "an owner, which pulls what they have"
@@ -586,6 +586,10 @@ def _describe_change(before: ShardOwner | None, after: ShardOwner | None, cause:
         return f"{shown_status(before)} → {_describe_status(after)}{forced}"
     if before.attempt != after.attempt:
         return f"again {_describe_status(after)}"
+    return _describe_change_of_holders(before, after)
+
+
+def _describe_change_of_holders(before: ShardOwner, after: ShardOwner) -> str:
     if added := set(after.holders).difference(before.holders):
         return f"must pull from {name_nodes(added)}"
     ended = set(before.holders).difference(after.holders)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Annotated
@@ -18,6 +19,7 @@ from etcdmeta.cli.runtime.execute import execute, note_remaining_data
 from etcdmeta.cli.runtime.exit_codes import PARTLY_DONE, PartlyDone
 from etcdmeta.cli.runtime.parse import parse_patience
 from etcdmeta.cli.runtime.session import CliSession
+from etcdmeta.commands.base import Command
 from etcdmeta.commands.hold import ReleaseFiles
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles
 from etcdmeta.copies.merging import PATIENCE_SECONDS, merge_copies, require_mergeable
@@ -35,6 +37,7 @@ from etcdmeta.report.leftover_files import (
 )
 from etcdmeta.report.leftover_notices import describe_released_files
 from etcdmeta.report.parse import parse_id
+from etcdmeta.store import MetaStore
 
 OnlyShards = Annotated[
     list[int] | None,
@@ -105,17 +108,18 @@ def delete_files(
         session.note("no node has listed such files; nothing changed")
     elif session.dry_run or session.flags.get("yes"):
         session.note(f"without --dry-run {change.question}" if session.dry_run else change.question)
-    commands = change.commands
-    if session.dry_run:  # It plans each command alone, so none finds the files that an earlier one would list.
-        unlisted = {command.node_id for command in commands if isinstance(command, DiscardShardFiles)}
-        later = [
-            command for command in commands if isinstance(command, DeleteLeftovers) and command.node_id in unlisted
-        ]
-        commands = [command for command in commands if command not in later or store.plan(command).changed]
+    commands = _list_plannable(store, change.commands) if session.dry_run else change.commands
     execute(session, *commands, show=make_files_listing, question=change.question)
     if change.commands and not session.dry_run:
         session.note("the nodes do that in the background; `etcdmeta cluster files` shows what is left, and why")
     return PARTLY_DONE if change.is_partial and not session.dry_run else 0
+
+
+def _list_plannable(store: MetaStore, commands: Sequence[Command]) -> Sequence[Command]:
+    """Leaves out the deletions of files that only an earlier command would list. A dry run plans each one alone."""
+    unlisted = {command.node_id for command in commands if isinstance(command, DiscardShardFiles)}
+    later = [command for command in commands if isinstance(command, DeleteLeftovers) and command.node_id in unlisted]
+    return [command for command in commands if command not in later or store.plan(command).changed]
 
 
 @subcommand(
