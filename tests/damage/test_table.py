@@ -320,9 +320,12 @@ class SmallFiles(ParquetStorage):
 
     file_bytes = 4500
     is_holding = False
+    has_held = False
+    """Before that, a step may still be writing the files of the block."""
 
     def take_compaction_step(self, shard_id):
         if self.is_holding and self.list_unfinished(shard_id):
+            self.has_held = True
             return False
         return super().take_compaction_step(shard_id)
 
@@ -374,7 +377,8 @@ class BlockTrial:
 
     def list_targets(self):
         if self.cell.file == "unfinished block":
-            return self.victim.database.storage.list_unfinished(self.shard.id)
+            storage = self.victim.database.storage
+            return storage.list_unfinished(self.shard.id) if storage.has_held else []
         blocks = self.list_blocks()
         if self.cell.file == "index":
             names = [block.index for block in blocks]
