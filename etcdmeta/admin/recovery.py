@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import partial, reduce
+from operator import or_
 from pathlib import Path
 from typing import IO
 
@@ -16,7 +17,7 @@ from etcdmeta.backup.expired import find_expired
 from etcdmeta.backup.file import Backup, read_backup_file
 from etcdmeta.backup.other_etcd import EtcdComparison, compare_etcds, find_move_refusal, select_cluster
 from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult, explain_missing_access, plan_recovery, recover_cluster
-from etcdmeta.backup.restore import RestoreResult, check_restorable, restore_backup
+from etcdmeta.backup.restore import RestoreResult, check_restorable, count_skipped_ids, restore_backup
 from etcdmeta.backup.sources import (
     FOLLOW_TIMEOUT,
     RecoverySource,
@@ -27,7 +28,7 @@ from etcdmeta.backup.sources import (
 )
 from etcdmeta.cache.metadata import load_snapshot
 from etcdmeta.errors import AccessRefused, Refused
-from etcdmeta.model.epochs import ID_MARGIN, ClusterState
+from etcdmeta.model.epochs import ClusterState, KnownHistory, describe_id_margin
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.other_etcd import MOVE_STEPS
 from etcdmeta.model.snapshot import Snapshot
@@ -100,12 +101,17 @@ class Recovery:
         plan = self.plan
         if plan.refusal is not None:
             raise plan.refusal
+        warnings = [*_warn_of_refusal(self.move_refusal, "recovery"), *_list_warnings(plan)]
+        return self.describe(plan.skipped_ids), warnings
+
+    def describe(self, skipped_ids: int) -> str:
+        """Return what is recovered. ``skipped_ids``: those of the plan, or of the result."""
+        plan = self.plan
         assert plan.chosen is not None
         what = f"generation {plan.chosen.generation} from {plan.chosen.name}"
         if plan.replaced is not None:
             what += f", in place of generation {plan.replaced.generation} in etcd"
-        what += f"; {plan.id_margin} ids of each kind are skipped"
-        return what, [*_warn_of_refusal(self.move_refusal, "recovery"), *_list_warnings(plan)]
+        return f"{what}; {describe_id_margin(skipped_ids)}"
 
     @names_cluster
     def run(
@@ -138,13 +144,14 @@ def prepare_recovery(
     tls: AgentTls | None = None,
     choose: str | None = None,
     old_passwords: bool = False,
-    id_margin: int = ID_MARGIN,
+    id_margin: int | None = None,
     timeout: float | None = None,
 ) -> Recovery:
     """Find the newest metadata among agents and ``files``: backups, and files of agents. Changes nothing.
 
     It asks the ``agents`` at these addresses, and all that etcd or any source knows. ``choose``: the source to take
     instead of the newest. ``old_passwords``: also take passwords that may have been changed since their backup.
+    ``id_margin``: how many ids to skip; by default, that grows with the time since the last change.
     """
     operator = Operator(store, timeout)
     require_etcd_access(store.strategy)
@@ -177,6 +184,8 @@ def prepare_recovery(
 class Restore:
     """A restore that was checked but not begun. ``resumed_from``: how many records an interrupted one has written.
 
+    ``id_margin``: the given one. ``skipped_ids``: as in `RestoreResult`, if the restore begins at once.
+
     ``move_refusal``: the error that `run` raises, because the cluster still runs on another etcd, or because an agent
     refuses to say whether it does. Until then it is only a warning, so that a backup can be checked beside the running
     cluster.
@@ -186,7 +195,8 @@ class Restore:
     file: Path
     backup: Backup = field(repr=False)
     agents: AskedAgents
-    id_margin: int
+    id_margin: int | None
+    skipped_ids: int
     resumed_from: int
     warnings: Sequence[str]
     move_refusal: Refused | AccessRefused | None = None
@@ -230,13 +240,14 @@ def prepare_restore(
     agents: Sequence[str] = (),
     tls: AgentTls | None = None,
     keep_expired: bool = False,
-    id_margin: int = ID_MARGIN,
+    id_margin: int | None = None,
     timeout: float | None = None,
     stream: IO[bytes] | None = None,
 ) -> Restore:
     """Check that a backup can be restored under the store's name, and ask agents for the ids in use. Changes nothing.
 
     ``keep_expired``: policies with expired shard groups keep their data forever, and each max size is turned off.
+    ``id_margin``: how many ids to skip; by default, that grows with the age of the backup.
     ``stream``: has the backup; ``file`` is then only its name in the history.
     Raises `InvalidInput` if the file is damaged, and `PrefixNotEmpty` if there is a cluster.
     """
@@ -249,7 +260,9 @@ def prepare_restore(
         content = content.with_policies(unlimited_policies)
     asked = _ask_agents(operator, agents, tls or AgentTls())
     deadline = store.internal.deadline(READ_TIMEOUT if timeout is None else operator.seconds_left())
-    unfinished = check_restorable(store.strategy, store.keyspace, content, deadline, asked.snapshots).marker
+    target = check_restorable(store.strategy, store.keyspace, content, deadline, asked.snapshots)
+    known = reduce(or_, map(KnownHistory.of, asked.snapshots), target.known)
+    skipped_ids = count_skipped_ids(content, snapshot, known, id_margin)
     warnings = [expired] if expired else []
     warnings += warn_of_undone_deletions(snapshot)
     refusal: Refused | AccessRefused | None = None
@@ -272,8 +285,8 @@ def prepare_restore(
             f"the agents have generation {newest}, and this gives up all changes after generation "
             f"{content.header.generation}; to keep them, see `etcdmeta cluster recover --dry-run`"
         )
-    resumed_from = unfinished.done if unfinished else 0
-    return Restore(store, Path(file), content, asked, id_margin, resumed_from, warnings, refusal)
+    resumed_from = target.marker.done if target.marker else 0
+    return Restore(store, Path(file), content, asked, id_margin, skipped_ids, resumed_from, warnings, refusal)
 
 
 def _ask_agents(

@@ -15,12 +15,12 @@ from typing import Final
 
 from etcdmeta.backup.create import READ_TIMEOUT, create_output_file, encode_cluster
 from etcdmeta.backup.file import Backup, parse_backup
-from etcdmeta.backup.restore import KEYS_WRITTEN_LAST, begin_recovery, check_schema, restore_backup
+from etcdmeta.backup.restore import KEYS_WRITTEN_LAST, begin_recovery, check_schema, count_skipped_ids, restore_backup
 from etcdmeta.backup.sources import RecoverySource, SavedState, list_refusals, read_source
 from etcdmeta.backup.target import RestoreTarget
 from etcdmeta.consensus.base import Strategy
 from etcdmeta.errors import AccessRefused, Fenced, InvalidInput, NotFound, Refused
-from etcdmeta.model.epochs import ID_MARGIN, KnownHistory
+from etcdmeta.model.epochs import KnownHistory, check_id_margin
 from etcdmeta.model.times import format_time
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
@@ -55,6 +55,7 @@ class RecoveryPlan:
 
     - ``sources``: all that were given, etcd, and the nodes that were not asked.
     - ``replaced``: what etcd has now; None if it has nothing that must be backed up.
+    - ``id_margin``: the given one. ``skipped_ids``: as in `RecoveryResult`, if the recovery begins at once.
     - ``need_password``: the users who get no password. ``have_old_password``: those of them for whom
       ``old_passwords`` would find one.
     """
@@ -65,7 +66,8 @@ class RecoveryPlan:
     backup: Backup | None = field(default=None, repr=False)
     replaced: SavedState | None = None
     known: KnownHistory = field(default_factory=KnownHistory)
-    id_margin: int = ID_MARGIN
+    id_margin: int | None = None
+    skipped_ids: int = 0
     need_password: Sequence[str] = ()
     have_old_password: Sequence[str] = ()
     warnings: Sequence[str] = ()
@@ -73,11 +75,15 @@ class RecoveryPlan:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryResult:
-    """``generation``: the first one of the recovered cluster. ``saved``: the backup of what etcd had, if anything."""
+    """``generation``: the first one of the recovered cluster. ``saved``: the backup of what etcd had, if anything.
+
+    ``skipped_ids``: how many of each kind, at least, above the known ones.
+    """
 
     generation: int
     operation_id: str
     saved: Path | None
+    skipped_ids: int = 0
 
 
 def plan_recovery(
@@ -87,17 +93,17 @@ def plan_recovery(
     *,
     choose: str | None = None,
     old_passwords: bool = False,
-    id_margin: int = ID_MARGIN,
+    id_margin: int | None = None,
     timeout: float | None = None,
 ) -> RecoveryPlan:
     """Reads etcd and decides what to restore. Changes nothing.
 
     ``choose``: the name of the source to restore, instead of the newest. Without it, no agent may have refused the
     caller. ``old_passwords``: also takes password hashes that are older than the restored state, and so may have been
-    changed since.
+    changed since. ``id_margin``: see `restore_backup`; the age is that of the last change.
     Raises `NotFound` if the chosen source has no state, `InvalidInput`, `SchemaTooNew` and `Unavailable`.
     """
-    KnownHistory().ids_with_margin(id_margin)  # raises for an invalid margin
+    check_id_margin(id_margin)
     target = RestoreTarget.read(strategy, keyspace, time.monotonic() + (READ_TIMEOUT if timeout is None else timeout))
 
     # Compare all sources, and find the one state to restore, or the reason to refuse.
@@ -127,14 +133,16 @@ def plan_recovery(
     all_hashes = _find_password_hashes(state, [*current, *ancestors, *backups])
     hashes = all_hashes if old_passwords else _find_password_hashes(state, current)
     need_password = _list_users_without(hashes, state)
+    backup = _build_backup(keyspace, state, hashes, ancestors)
 
     return RecoveryPlan(
         _judge_sources(sources, newest, candidates, chosen),
         chosen=chosen,
-        backup=_build_backup(keyspace, state, hashes, ancestors),
+        backup=backup,
         replaced=replaced,
         known=known,
         id_margin=id_margin,
+        skipped_ids=count_skipped_ids(backup, state.snapshot, known, id_margin),
         need_password=need_password,
         have_old_password=[name for name in need_password if name in all_hashes],
         warnings=_list_warnings(sources, state, ancestors, reached),
@@ -193,7 +201,7 @@ def recover_cluster(
     result = restore_backup(
         strategy, keyspace, plan.backup, source=source, actor=actor, now=now, report=report, id_margin=plan.id_margin
     )
-    return RecoveryResult(result.generation, result.operation_id, saved)
+    return RecoveryResult(result.generation, result.operation_id, saved, result.skipped_ids)
 
 
 def _check_unchanged(target: RestoreTarget, replaced: SavedState | None) -> None:

@@ -28,7 +28,7 @@ from etcdmeta.commands.node import identity_key
 from etcdmeta.consensus.base import Ambiguous, Strategy
 from etcdmeta.errors import ConflictPersists, Fenced, NotFound, PrefixNotEmpty, Refused, SchemaTooNew, Unavailable
 from etcdmeta.model.entities import ClusterRecord, Liveness, Node
-from etcdmeta.model.epochs import ID_MARGIN, KnownHistory, begin_epoch
+from etcdmeta.model.epochs import KnownHistory, begin_epoch, check_id_margin, skip_ids
 from etcdmeta.model.names import canonical_address, text_from_bytes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
@@ -64,13 +64,14 @@ class RestoreResult:
     """A finished restore. ``resumed_from`` is the number of records that an interrupted restore had written before.
 
     ``generation`` is the cluster's new generation, the next one after all that are known. ``added_nodes``: the
-    nodes that had joined after the backup.
+    nodes that had joined after the backup. ``skipped_ids``: how many of each kind, at least, above the known ones.
     """
 
     generation: int
     operation_id: str
     resumed_from: int
     added_nodes: tuple[int, ...] = ()
+    skipped_ids: int = 0
 
 
 def restore_backup(
@@ -83,7 +84,7 @@ def restore_backup(
     now: int,
     report: Callable[[int, int], None] = lambda _done, _total: None,
     retry_timeout: float = RETRY_TIMEOUT,
-    id_margin: int = ID_MARGIN,
+    id_margin: int | None = None,
     known: Iterable[Snapshot] = (),
 ) -> RestoreResult:
     """Restores the cluster of a backup under a name that has no cluster. Its agents may be running.
@@ -93,6 +94,7 @@ def restore_backup(
 
     Ids that were handed out after the backup must not be used again. So the counters continue ``id_margin`` above
     all ids in the backup, in etcd, and in ``known``: later snapshots of the cluster, such as those of its agents.
+    By default, the margin grows with the age of the backup.
 
     ``source`` is the name of the file, for people. ``now`` is in nanoseconds since 1970. ``report`` is called with the
     number of records that are written, and of all records.
@@ -103,8 +105,8 @@ def restore_backup(
     require_etcd_access(strategy)
     check_schema(decode_record(ClusterRecord, (backup.cluster_record, 0, 0)))
     snapshot = load_snapshot(backup.records)
-    history = KnownHistory.of(snapshot) | KnownHistory(highest_ids=find_id_counters(backup.records))
-    history.ids_with_margin(id_margin)  # raises for an invalid margin, before anything is written
+    history = saved = find_saved_history(backup, snapshot)
+    check_id_margin(id_margin)  # before anything is written
     known = list(known)
     target = check_restorable(strategy, keyspace, backup, time.monotonic() + retry_timeout, known)
     history |= target.known
@@ -125,17 +127,30 @@ def restore_backup(
         identity = [(identity_key(node.identity_hash), encode_name_ref(node.id))] if node.identity_hash else []
         writer.write([*encode_entity(node), *identity], marker)
     assert snapshot.cluster is not None
+    skipped = skip_ids(id_margin, restored=saved, known=history, since=backup.header.created_at, now=now)
     cluster = begin_epoch(
         snapshot.cluster,
         epoch=secrets.randbits(63) + 1,
         generation=backup.header.generation,
-        known=history,
+        known=history | KnownHistory(highest_ids=skipped.counters),
         now=now,
-        id_margin=id_margin,
+        id_margin=0,
     )
     operation_id = new_operation_id()
     writer.finish(_make_last_records(backup, cluster, marker, operation_id, now), keys.ledger(operation_id))
-    return RestoreResult(cluster.generation_base + 1, operation_id, resumed_from, tuple(node.id for node in nodes))
+    added_nodes = tuple(node.id for node in nodes)
+    return RestoreResult(cluster.generation_base + 1, operation_id, resumed_from, added_nodes, skipped.margin)
+
+
+def find_saved_history(backup: Backup, snapshot: Snapshot) -> KnownHistory:
+    """What a backup knows. ``snapshot``: that of its records."""
+    return KnownHistory.of(snapshot) | KnownHistory(highest_ids=find_id_counters(backup.records))
+
+
+def count_skipped_ids(backup: Backup, snapshot: Snapshot, known: KnownHistory, id_margin: int | None) -> int:
+    """The `RestoreResult.skipped_ids` of a restore that begins at once. Raises `InvalidInput`."""
+    saved = find_saved_history(backup, snapshot)
+    return skip_ids(id_margin, restored=saved, known=known, since=backup.header.created_at, now=time.time_ns()).margin
 
 
 def begin_recovery(

@@ -13,12 +13,15 @@ from typing import NamedTuple
 
 from etcdmeta.errors import ClusterRestored, InvalidInput
 from etcdmeta.model.cluster_size import ClusterSize
+from etcdmeta.model.durations import MILLISECOND, SECOND
 from etcdmeta.model.entities import ClusterRecord, EpochStart, Liveness
 from etcdmeta.model.snapshot import Snapshot
 
 ID_MARGIN = 100_000
-"""How many ids of each kind a restore skips above the known ones: lost commits may have used ids that nobody knows."""
+"""How many ids of each kind a restore skips at least, unless it is given a number. See `skip_ids`."""
 MAX_ID_MARGIN = 10**12
+EARLIEST_STATE_TIME = 1_767_225_600 * SECOND
+"""2026-01-01, before the first release. A state with an earlier time has none, or has that of a wrong clock."""
 ID_KINDS = ("database", "policy", "group", "shard", "node", "user", "plan", "import")
 """The kinds of records that have ids. Each kind has a counter under ``ids/``."""
 
@@ -69,16 +72,52 @@ class KnownHistory:
     def has_ids_above(self, other: KnownHistory) -> bool:
         return any(self.highest_id(kind) > other.highest_id(kind) for kind in ID_KINDS)
 
-    def ids_with_margin(self, id_margin: int = ID_MARGIN) -> dict[str, int]:
-        """The values for the id counters after a restore. Raises `InvalidInput`."""
-        if not 0 <= id_margin <= MAX_ID_MARGIN:
-            raise InvalidInput(
-                f"invalid id margin: {id_margin}",
-                value=id_margin,
-                rule=f"a restore skips 0 to {MAX_ID_MARGIN} ids of each kind",
-                remedy=f"leave it out to skip {ID_MARGIN}",
-            )
+    def ids_with_margin(self, id_margin: int) -> dict[str, int]:
+        """Raises `InvalidInput`."""
+        check_id_margin(id_margin)
         return {kind: self.highest_id(kind) + id_margin for kind in ID_KINDS}
+
+
+class SkippedIds(NamedTuple):
+    """The values for the id counters after a restore. Each is at least ``margin`` above the known ids of its kind."""
+
+    counters: Mapping[str, int]
+    margin: int
+
+
+def skip_ids(id_margin: int | None, *, restored: KnownHistory, known: KnownHistory, since: int, now: int) -> SkippedIds:
+    """Where ids continue after a restore: lost commits, also those after an earlier restore, have used unknown ids.
+
+    ``restored``: the ids of the restored state. ``since``: its time or an earlier one, the same for each restore of
+    it; 0 if unknown. ``known``: the ids of other states. Raises `InvalidInput`.
+
+    Without an ``id_margin``, one id counts as used for each millisecond since then, and `ID_MARGIN` more are skipped.
+    These ids count from the restored ones. On top of the known ones, they would lift this restore above a later one
+    that knows less.
+    """
+    known |= restored
+    if id_margin is not None:
+        return SkippedIds(known.ids_with_margin(id_margin), id_margin)
+    milliseconds = (now - max(since, EARLIEST_STATE_TIME)) // MILLISECOND
+    used = restored.ids_with_margin(min(max(milliseconds, 0), MAX_ID_MARGIN - ID_MARGIN))
+    counters = (known | KnownHistory(highest_ids=used)).ids_with_margin(ID_MARGIN)
+    return SkippedIds(counters, min(counters[kind] - known.highest_id(kind) for kind in ID_KINDS))
+
+
+def check_id_margin(id_margin: int | None) -> None:
+    """Raises `InvalidInput`."""
+    if id_margin is not None and not 0 <= id_margin <= MAX_ID_MARGIN:
+        raise InvalidInput(
+            f"invalid id margin: {id_margin}",
+            value=id_margin,
+            rule=f"a restore skips 0 to {MAX_ID_MARGIN} ids of each kind",
+            remedy="leave it out, and the margin follows the time",
+        )
+
+
+def describe_id_margin(margin: int) -> str:
+    """``margin``: that of `SkippedIds`."""
+    return f"at least {margin} ids of each kind are skipped"
 
 
 def begin_epoch(

@@ -14,7 +14,6 @@ from etcdmeta.influxql.results import StatementResult
 from etcdmeta.model.byte_sizes import AnySize
 from etcdmeta.model.custom_records import CustomRecord
 from etcdmeta.model.entities import ClusterRecord, ContinuousQuery, Node, Shard, ShardGroup, Subscription, User
-from etcdmeta.model.epochs import ID_MARGIN
 from etcdmeta.model.plans import MovePlan, PlanLimits
 from etcdmeta.model.snapshot import DatabaseView, PolicyView, Snapshot
 from etcdmeta.model.states import AnyOwnerStatus, AnyPrivilege, AnySubscriptionMode, NodeState, Privilege
@@ -242,13 +241,14 @@ class AsyncMethods:
         """
 
     async def accept_restore(
-        self, *, id_margin: int = ID_MARGIN, generation: int = 0, timeout: float | None = None
+        self, *, id_margin: int | None = None, generation: int = 0, timeout: float | None = None
     ) -> Outcome:
         """Accept the data of a restored etcd and allow writes again, for all stores. It begins a new epoch.
 
-        New ids begin ``id_margin`` above the highest that etcd, this store or an agent knows. The next generation is
-        higher than any that they know, and than ``generation``. The cluster is held until an operator releases it, and
-        a read-only flag that an operator had set stays.
+        New ids begin ``id_margin`` above the highest that etcd, this store or an agent knows. By default, the margin
+        grows with the age of the restored epoch. The next generation is higher than any that they know, and than
+        ``generation``. The cluster is held until an operator releases it, and a read-only flag that an operator had set
+        stays.
         """
 
     async def create_database(

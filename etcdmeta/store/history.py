@@ -10,6 +10,7 @@ import re
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -34,6 +35,7 @@ from etcdmeta.store.ledger import (
 )
 from etcdmeta.store.listeners import Publication
 from etcdmeta.store.local_cache import LocalCache, is_other_history
+from etcdmeta.store.operations import operation_time
 
 _MAX_GENERATION_LOOKUPS = 200
 """For how many of the newest entries `read_history` finds the generation. Each takes a small read."""
@@ -217,6 +219,20 @@ def read_generation_time(strategy: Strategy, keyspace: Keyspace, snapshot: Snaps
     operation_ids = parse_operation_ids(generation.value)
     entries = read_operation_entries(strategy, keyspace, operation_ids, generation.mod_revision, deadline)
     return max((entry.time for entry in entries), default=None)
+
+
+def read_epoch_time(strategy: Strategy, keyspace: Keyspace, snapshot: Snapshot, deadline: float) -> int:
+    """When the snapshot's epoch began, in nanoseconds since 1970; 0 if that is unknown.
+
+    The first epoch has no record of its start. The oldest key of the ledger stands for it: keys begin with a time.
+    """
+    if snapshot.cluster is not None and snapshot.cluster.epoch_start is not None:
+        return snapshot.cluster.epoch_start.began_at
+    start, end = (keyspace.absolute(key) for key in keys.LEDGER_RANGE)
+    for kv in strategy.read(start, range_end=end, limit=1, deadline=deadline).kvs:
+        with suppress(InvalidInput):
+            return operation_time(kv.key.removeprefix(start).partition(b"/")[0].decode("latin-1"))
+    return 0
 
 
 def read_owner_history(

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from etcdmeta.commands.base import Command
 from etcdmeta.commands.cluster import AcceptRestore
@@ -16,14 +16,14 @@ from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore, is_resto
 from etcdmeta.consensus.base import Strategy
 from etcdmeta.consensus.leased_key import Fence
 from etcdmeta.errors import EtcdMetaError, InvalidInput, StoreClosed, Unavailable, WaitTimedOut
-from etcdmeta.model.epochs import ID_MARGIN, KnownHistory
+from etcdmeta.model.epochs import KnownHistory, skip_ids
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.storage_reports import ProblemReports
 from etcdmeta.records.keys import Keyspace
 from etcdmeta.seconds import check_seconds
 from etcdmeta.store.actors import add_etcd_user
 from etcdmeta.store.committer import Committer
-from etcdmeta.store.history import HistoryFilter, read_history
+from etcdmeta.store.history import HistoryFilter, read_epoch_time, read_history
 from etcdmeta.store.ids import read_counters
 from etcdmeta.store.ledger import HistoryEntry
 from etcdmeta.store.listeners import Publication
@@ -36,6 +36,13 @@ class NodeAgent(ProblemReports, Protocol):
     """What a gate and `Copying` need of an `Agent`, which describes the methods."""
 
     def fence(self) -> Fence | None: ...
+
+
+class Acceptance(NamedTuple):
+    """``skipped_ids``: how many of each kind the command skips, at least, above the known ones."""
+
+    command: AcceptRestore
+    skipped_ids: int
 
 
 def _find_no_agent(_node_id: int) -> None:
@@ -184,8 +191,8 @@ class StoreInternals:
                 raise
 
     def acceptance(
-        self, *, id_margin: int = ID_MARGIN, generation: int = 0, timeout: float | None = None
-    ) -> AcceptRestore:
+        self, *, id_margin: int | None = None, generation: int = 0, timeout: float | None = None
+    ) -> Acceptance:
         """The command that `MetaStore.accept_restore` executes. Raises `InvalidInput`."""
         if not 0 <= generation < 2**62:
             raise InvalidInput(
@@ -198,15 +205,20 @@ class StoreInternals:
         self._cache.wait_for_first_snapshot(deadline)
         reserved, revisions = self._read_counters(deadline)
         snapshot, lost, _ = self._cache.restore_evidence()
-        known = lost | KnownHistory.of(snapshot) | KnownHistory(generation=generation, highest_ids=reserved)
+        known = lost | KnownHistory.of(snapshot) | KnownHistory(generation=generation)
         if (before := self._cache.snapshot_before_restore()) is not None:
             known |= KnownHistory.of(before)  # it may have another cluster id
-        return AcceptRestore(
+        # The last commit is no use as the time: processes that have not noticed the restore go on committing.
+        since = read_epoch_time(self._strategy, self._keyspace, snapshot, deadline) if id_margin is None else 0
+        restored = KnownHistory(highest_ids=reserved)
+        skipped = skip_ids(id_margin, restored=restored, known=known, since=since, now=self.clock.now())
+        command = AcceptRestore(
             epoch=secrets.randbits(63) + 1,
             generation=known.generation,
-            highest=known.ids_with_margin(id_margin),
+            highest=skipped.counters,
             counters=revisions,
         )
+        return Acceptance(command, skipped.margin)
 
     def restore_report(self, highest_shard: int = 0) -> Command | None:
         """The command that records what this store knows about a restore. None if there is nothing to record.

@@ -41,7 +41,6 @@ from etcdmeta.errors import (
     Unavailable,
     WaitTimedOut,
 )
-from etcdmeta.model.epochs import ID_MARGIN
 from etcdmeta.model.outages import TRY_AGAIN, describe_unreachable
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import Keyspace
@@ -613,16 +612,17 @@ class MetaStore(CommandMethods, RecordMethods):
         return self._committer.prune(self.actor, self.internal.deadline(timeout), fence, now)
 
     def accept_restore(
-        self, *, id_margin: int = ID_MARGIN, generation: int = 0, timeout: float | None = None
+        self, *, id_margin: int | None = None, generation: int = 0, timeout: float | None = None
     ) -> Outcome:
         """Accept the data of a restored etcd and allow writes again, for all stores. It begins a new epoch.
 
-        New ids begin ``id_margin`` above the highest that etcd, this store or an agent knows. The next generation is
-        higher than any that they know, and than ``generation``. The cluster is held until an operator releases it, and
-        a read-only flag that an operator had set stays.
+        New ids begin ``id_margin`` above the highest that etcd, this store or an agent knows. By default, the margin
+        grows with the age of the restored epoch. The next generation is higher than any that they know, and than
+        ``generation``. The cluster is held until an operator releases it, and a read-only flag that an operator had set
+        stays.
         """
         deadline = self.internal.deadline(timeout)
-        command = self.internal.acceptance(id_margin=id_margin, generation=generation, timeout=timeout)
+        command = self.internal.acceptance(id_margin=id_margin, generation=generation, timeout=timeout).command
         outcome = self.execute(command, timeout=seconds_until(deadline))
         # The outcome counts from the old generation base, which this command has just changed.
         return replace(outcome, generation=self._cache.snapshot().generation)

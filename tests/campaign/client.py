@@ -283,7 +283,7 @@ class Client:
         time.sleep(0.5)  # commands that are refused only now
         while isinstance(self._store.freshness().problem, errors.ClusterRestored) and time.monotonic() < deadline:
             with contextlib.suppress(errors.Unavailable, errors.WaitTimedOut, errors.ClusterRestored):  # not ready yet
-                self._execute(self._store.internal.acceptance())
+                self._execute(self._store.internal.acceptance().command)
             time.sleep(0.1)
 
     # --- Reads.

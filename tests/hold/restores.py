@@ -45,12 +45,12 @@ def backup(site):
     site.run("backup", str(site.folder / "backup"))
 
 
-def restore(site):
+def restore(site, *options):
     """Empty the cluster's part of etcd and restore the backup. ``store`` is a new one, which saw nothing."""
     site.store.close()
     prefix = site.world.keyspace.prefix
     site.world.commit(DeleteRange(prefix, keys.prefix_end(prefix)))
-    site.run("restore", str(site.folder / "backup"), "--yes")
+    site.run("restore", str(site.folder / "backup"), "--yes", *options)
     site.store = site.world.open()
 
 

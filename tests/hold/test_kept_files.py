@@ -137,9 +137,9 @@ def test_files_stay_kept_while_their_disk_is_away(site):
 @pytest.mark.parametrize("through_agent", [soak(False), True])
 def test_the_ids_of_files_are_skipped_after_a_second_restore_of_one_backup(site, through_agent):
     backup(site)
-    restore(site)
+    restore(site, "--id-margin", "7")
     lost = create_group(site, 2)
-    restore(site)
+    restore(site, "--id-margin", "7")
     site.nodes[3].points[2**63] = set()
     with ExitStack() as stack:
         store = site.store
@@ -153,9 +153,9 @@ def test_the_ids_of_files_are_skipped_after_a_second_restore_of_one_backup(site,
 @pytest.mark.long
 def test_a_late_node_keeps_files_whose_ids_were_used_again(site):
     backup(site)
-    restore(site)
+    restore(site, "--id-margin", "7")
     lost = create_group(site, 2)[2]
-    restore(site)
+    restore(site, "--id-margin", "7")
     site.store.create_database("new", replicas=1, group_duration="1h")
     assert lost in create_group(site, 0, "new").values()
     site.store.drop_database("new")

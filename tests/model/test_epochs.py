@@ -3,8 +3,19 @@
 import pytest
 
 from etcdmeta.errors import InvalidInput
+from etcdmeta.model.durations import DAY, MILLISECOND
 from etcdmeta.model.entities import ClusterRecord, RestoreNotice
-from etcdmeta.model.epochs import ID_MARGIN, ClusterState, KnownHistory, begin_epoch, compare_states, supersedes
+from etcdmeta.model.epochs import (
+    EARLIEST_STATE_TIME,
+    ID_MARGIN,
+    MAX_ID_MARGIN,
+    ClusterState,
+    KnownHistory,
+    begin_epoch,
+    compare_states,
+    skip_ids,
+    supersedes,
+)
 
 NOTHING = KnownHistory()
 FIRST = ClusterRecord(cluster_id=7, epoch=1)
@@ -70,3 +81,35 @@ def test_new_epoch_ends_the_announcement_and_continues_above_all_that_is_known()
 def test_used_epochs_and_impossible_margins_are_refused(epoch, margin):
     with pytest.raises(InvalidInput):
         begin_epoch(CHILD, epoch=epoch, generation=11, known=NOTHING, now=1, id_margin=margin)
+
+
+SAVED_AT = EARLIEST_STATE_TIME + DAY
+
+
+def skip(milliseconds, *, known_shard=0, since=SAVED_AT, id_margin=None):
+    """Restores a state with 9 shards, so long after `SAVED_AT`."""
+    restored, known = (KnownHistory(highest_ids={"shard": highest}) for highest in (9, known_shard))
+    return skip_ids(id_margin, restored=restored, known=known, since=since, now=SAVED_AT + milliseconds * MILLISECOND)
+
+
+@pytest.mark.parametrize(
+    ("skipped", "shard_counter", "margin"),
+    [
+        pytest.param(skip(500), 509 + ID_MARGIN, 500 + ID_MARGIN, id="by the time"),
+        pytest.param(skip(500, known_shard=109), 509 + ID_MARGIN, 400 + ID_MARGIN, id="few lost ids"),
+        pytest.param(skip(500, known_shard=900), 900 + ID_MARGIN, ID_MARGIN, id="many lost ids"),
+        pytest.param(skip(-500), 9 + ID_MARGIN, ID_MARGIN, id="slow clock"),
+        pytest.param(skip(10**13), 9 + MAX_ID_MARGIN, MAX_ID_MARGIN, id="fast clock"),
+        pytest.param(skip(0, since=0), 86_400_009 + ID_MARGIN, 86_400_000 + ID_MARGIN, id="unknown time"),
+        pytest.param(skip(500, known_shard=20, id_margin=0), 20, 0, id="given"),
+    ],
+)
+def test_the_margin_follows_the_time_unless_it_is_given(skipped, shard_counter, margin):
+    assert (skipped.counters["shard"], skipped.margin) == (shard_counter, margin)
+
+
+def test_a_restore_that_knows_nothing_gets_above_one_that_knew_the_ids_of_an_earlier_one():
+    hour = 3_600_000
+    first = skip(24 * hour).counters["shard"]
+    second = skip(25 * hour, known_shard=first + 1000).counters["shard"]
+    assert skip(25 * hour + 1000).counters["shard"] >= second + 1000

@@ -246,7 +246,7 @@ def test_first_epoch_does_not_end_the_waiting() -> None:
 
 def test_accepting_a_restore_changes_the_epoch_in_the_cluster_record(cluster: LocalCluster, store: MetaStore) -> None:
     lose_three_databases(cluster, store)
-    prepared = store.plan(store.internal.acceptance())
+    prepared = store.plan(store.internal.acceptance().command)
     assert {write.key for write in prepared.writes if hasattr(write, "key")} >= {b"state/cluster", b"ids/database"}
     before = store.snapshot().cluster
     store.accept_restore()

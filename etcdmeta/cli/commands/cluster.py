@@ -11,11 +11,12 @@ import typer
 from etcdmeta.cli.display.table import format_fields
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, command_group, subcommand
 from etcdmeta.cli.runtime.execute import execute
+from etcdmeta.cli.runtime.id_margin import IdMargin
 from etcdmeta.cli.runtime.parse import new_random_id
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.cli.runtime.terminal import print_screens
 from etcdmeta.commands.cluster import InitCluster, SetReadOnly, UpgradeSchema
-from etcdmeta.model.epochs import ID_MARGIN
+from etcdmeta.model.epochs import describe_id_margin
 from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.codec import SCHEMA_VERSION
@@ -76,14 +77,7 @@ def init(
 )
 def accept_restore(
     session: CliSession,
-    id_margin: Annotated[
-        int,
-        typer.Option(
-            "--id-margin",
-            metavar="N",
-            help="How many ids of each kind to skip, because they may have been used after the snapshot was taken.",
-        ),
-    ] = ID_MARGIN,
+    id_margin: IdMargin = None,
     generation: Annotated[
         int, typer.Option("--generation", metavar="N", help="Highest generation seen before the restore.")
     ] = 0,
@@ -92,14 +86,15 @@ def accept_restore(
     snapshot, _ = session.read_snapshot()
     notice = snapshot.cluster.announced_restore if snapshot.cluster else None
     extent = f"{notice.restored_generation}, up to {notice.lost_generation}" if notice else str(snapshot.generation)
+    prepare = partial(session.store().internal.acceptance, id_margin=id_margin, generation=generation)
     confirm(
         session,
         f"this gives up all changes made after generation {extent}, which `etcdmeta cluster recover` may bring back; "
-        f"{id_margin} ids of each kind are skipped",
+        + describe_id_margin(prepare(timeout=session.remaining_seconds()).skipped_ids),
     )
-    timeout = session.remaining_seconds()
-    command = session.store().internal.acceptance(id_margin=id_margin, generation=generation, timeout=timeout)
+    command, skipped_ids = prepare(timeout=session.remaining_seconds())  # the counters may have changed meanwhile
     execute(session, command, show=partial(make_listing, session))
+    session.note(describe_id_margin(skipped_ids))
 
 
 @subcommand(app, "read-only", YES, DRY_RUN)

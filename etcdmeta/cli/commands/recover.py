@@ -10,12 +10,12 @@ import typer
 from etcdmeta.admin.recovery import prepare_recovery
 from etcdmeta.backup.recover import RecoveryPlan, RecoveryResult
 from etcdmeta.cli.commands.cluster import app
-from etcdmeta.cli.commands.restore import IdMargin, finish_restore
+from etcdmeta.cli.commands.restore import finish_restore
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, subcommand
+from etcdmeta.cli.runtime.id_margin import IdMargin
 from etcdmeta.cli.runtime.known_agents import KnownAgents
 from etcdmeta.cli.runtime.operator import agent_tls
 from etcdmeta.cli.runtime.session import CliSession, confirm
-from etcdmeta.model.epochs import ID_MARGIN
 from etcdmeta.model.names import check_node_address
 from etcdmeta.report.items import Id, Item, OptionalId, OptionalTime
 from etcdmeta.report.listing import Column, Listing, problem_column
@@ -71,7 +71,7 @@ def recover(
     save_to: Annotated[
         Path, typer.Option("--save-to", metavar="DIR", help="Directory for the backup of what etcd has now.")
     ] = Path(),
-    id_margin: IdMargin = ID_MARGIN,
+    id_margin: IdMargin = None,
 ) -> None:
     """Restore the agents' metadata after etcd has lost it.
 
@@ -109,6 +109,7 @@ def recover(
         result = recovery.run(save_to, on_progress=progress.update)
     if result.saved is not None:
         session.output.print_message(f"backed up what etcd had to {result.saved}")
+    what = recovery.describe(result.skipped_ids)
     session.output.print_result(f"recovered {what} (generation {result.generation})", _make_listing(plan, result))
     finish_restore(session, recovery.agents, result.generation)
 
@@ -144,7 +145,7 @@ def _make_listing(plan: RecoveryPlan, result: RecoveryResult | None = None) -> L
             "state": "refused" if plan.refusal else "recovered" if result else "planned",
             "generation": result.generation if result else None,
             "saved": str(result.saved) if result and result.saved else None,
-            "idMargin": plan.id_margin,
+            "idMargin": None if plan.refusal else (result or plan).skipped_ids,
             "needPassword": list(plan.need_password),
         },
     )

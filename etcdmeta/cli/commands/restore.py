@@ -13,28 +13,18 @@ from etcdmeta.backup.sources import FOLLOW_TIMEOUT
 from etcdmeta.cli.commands.backup import find_stream, read_backup
 from etcdmeta.cli.runtime.app import DRY_RUN, YES, single_command, subcommand
 from etcdmeta.cli.runtime.exit_codes import REFUSED
+from etcdmeta.cli.runtime.id_margin import IdMargin
 from etcdmeta.cli.runtime.keep_expired import KeepExpired
 from etcdmeta.cli.runtime.known_agents import KnownAgents
 from etcdmeta.cli.runtime.operator import agent_tls
 from etcdmeta.cli.runtime.session import CliSession, confirm
 from etcdmeta.errors import InvalidInput
-from etcdmeta.model.epochs import ID_MARGIN, MAX_ID_MARGIN
+from etcdmeta.model.epochs import describe_id_margin
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.other_etcd import MOVE_STEPS
 from etcdmeta.model.times import format_time
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.listing import Listing
-
-IdMargin = Annotated[
-    int,
-    typer.Option(
-        "--id-margin",
-        metavar="N",
-        min=0,
-        max=MAX_ID_MARGIN,
-        help="How many ids of each kind to skip above all known ones, because lost changes may have used them.",
-    ),
-]
 
 
 class RestoreItem(Item, kind="RestoreList", plural="restores"):
@@ -43,7 +33,7 @@ class RestoreItem(Item, kind="RestoreList", plural="restores"):
     ``state``: planned, restored, verified, different or aborted. ``generation``: that of the restored cluster; null if
     nothing was restored. ``resumedFrom``: number of records that an interrupted restore had already written.
     ``missing``, ``changed``, ``added`` and ``firstDifference`` are set only by ``--verify``. ``idMargin``: how
-    many ids of each kind a restore skips.
+    many ids of each kind a restore skips, at least.
     """
 
     file: str | None
@@ -81,7 +71,7 @@ def restore(
     ] = False,
     abort: Annotated[bool, typer.Option("--abort", help="Remove what an interrupted restore has written.")] = False,
     keep_expired: KeepExpired = False,
-    id_margin: IdMargin = ID_MARGIN,
+    id_margin: IdMargin = None,
 ) -> int:
     """Restore a backup into an emptied etcd, or as a copy under a new name (--cluster).
 
@@ -113,7 +103,7 @@ def finish_restore(session: CliSession, agents: AskedAgents, generation: int) ->
         session.note("plans, repair and retention wait until you release the cluster: see `etcdmeta help recovery`")
 
 
-def _restore(session: CliSession, file: str, *, keep_expired: bool, id_margin: int) -> None:
+def _restore(session: CliSession, file: str, *, keep_expired: bool, id_margin: int | None) -> None:
     store = session.store()
     addresses = KnownAgents(session.settings, session.environ).addresses
     with session.show_progress(f"reading {file}, and asking the agents"):
@@ -133,7 +123,6 @@ def _restore(session: CliSession, file: str, *, keep_expired: bool, id_margin: i
     source, warnings = prepared.review()
     for warning in warnings:
         session.note(warning, level="warning")
-    session.note(f"{id_margin} ids of each kind are skipped above all known ones")
     item = RestoreItem(
         file=file,
         state="planned",
@@ -142,17 +131,25 @@ def _restore(session: CliSession, file: str, *, keep_expired: bool, id_margin: i
         backup_generation=header.generation,
         records=count,
         resumed_from=resumed_from,
-        id_margin=id_margin,
+        id_margin=prepared.skipped_ids,
     )
     if session.dry_run:
         _print_restore(session, item, f"would restore {source}, to cluster {store.cluster_name!r}")
+        session.note(describe_id_margin(prepared.skipped_ids))
         return
     resuming = f", and continues after the first {resumed_from} records" if resumed_from else ""
-    confirm(session, f"this restores {source}, to cluster {store.cluster_name!r}{resuming}")
+    margin = describe_id_margin(prepared.skipped_ids)
+    confirm(session, f"this restores {source}, to cluster {store.cluster_name!r}{resuming}; {margin}")
     with session.show_progress("restoring") as progress:
         done = prepared.run(on_progress=progress.update)
-    changes = {"state": "restored", "generation": done.generation, "resumed_from": done.resumed_from}
+    changes = {
+        "state": "restored",
+        "generation": done.generation,
+        "resumed_from": done.resumed_from,
+        "id_margin": done.skipped_ids,
+    }
     _print_restore(session, item.model_copy(update=changes), f"restored {source} (generation {done.generation})")
+    session.note(describe_id_margin(done.skipped_ids))
     if done.added_nodes:
         session.note(f"added the nodes that joined after the backup: {', '.join(f'n{i}' for i in done.added_nodes)}")
     finish_restore(session, prepared.agents, done.generation)

@@ -108,7 +108,7 @@ def test_agents_add_what_only_they_know_and_the_operators_flag_stays(site):
     restore(site)
     wait_until_announced(first)
     operator = site.open_store()
-    prepared_too_early = operator.internal.acceptance()
+    prepared_too_early = operator.internal.acceptance().command
     epoch = first.snapshot().cluster.epoch
     operator.execute(AnnounceRestore(epoch=epoch, lost_epochs=(5,), generation=700, highest={"database": 500_000}))
     operator.execute(prepared_too_early)
@@ -144,13 +144,13 @@ def test_agent_of_a_forgotten_epoch_raises_the_ids_without_freezing(site):
     start_agent(site, 1).stop()
     save(site)
     agent = start_agent(site, 1)
-    agent.store.accept_restore()
+    agent.store.accept_restore(id_margin=ID_MARGIN)
     lost_id = agent.store.create_database("lost").id
     assert lost_id > ID_MARGIN
     agent.stop()
     restore(site)
     operator = site.open_store()
-    operator.accept_restore()
+    operator.accept_restore(id_margin=ID_MARGIN)
     start_agent(site, 1)
     operator.wait_for(lambda snapshot: snapshot.cluster.ids_before_restore["database"] > lost_id)
     assert operator.create_database("more").id > lost_id + ID_MARGIN
