@@ -188,7 +188,7 @@ class Restore:
 
     ``move_refusal``: the error that `run` raises, because the cluster still runs on another etcd, or because an agent
     refuses to say whether it does. Until then it is only a warning, so that a backup can be checked beside the running
-    cluster.
+    cluster. ``is_move``: the cluster is read-only on another etcd, and the backup has all its changes.
     """
 
     store: MetaStore = field(repr=False)
@@ -200,6 +200,7 @@ class Restore:
     resumed_from: int
     warnings: Sequence[str]
     move_refusal: Refused | AccessRefused | None = None
+    is_move: bool = False
 
     def review(self) -> tuple[str, list[str]]:
         """Return what will be restored, and warnings, such as that the agents have newer metadata."""
@@ -230,6 +231,7 @@ class Restore:
             report=on_progress,
             id_margin=self.id_margin,
             known=self.agents.snapshots,
+            is_move=self.is_move,
         )
 
 
@@ -266,13 +268,14 @@ def prepare_restore(
     warnings = [expired] if expired else []
     warnings += warn_of_undone_deletions(snapshot)
     refusal: Refused | AccessRefused | None = None
-    refusals = list_refusals(asked.answers)
+    refusals, is_move = list_refusals(asked.answers), False
     if content.header.cluster == store.cluster_name and snapshot.cluster is not None:
         found = _compare_etcds(operator, asked, content.header.agents)
         others = select_cluster(found.others, snapshot.cluster.cluster_id)
         saved = ClusterState(snapshot.cluster, content.header.generation)
         other_ways = ["to try the backup, choose another name with --cluster", _GIVE_UP_OTHER_ETCD]
         refusal = find_move_refusal(others, saved, "the backup", other_ways)
+        is_move = bool(others) and not any(other.cluster.announced_restore for other in others.values())
         asked = replace(asked, elsewhere=list(others))
         if found.refusals:
             refusal = refusal or _explain_unchecked_restore(found.refusals)
@@ -285,8 +288,8 @@ def prepare_restore(
             f"the agents have generation {newest}, and this gives up all changes after generation "
             f"{content.header.generation}; to keep them, see `etcdmeta cluster recover --dry-run`"
         )
-    resumed_from = target.marker.done if target.marker else 0
-    return Restore(store, Path(file), content, asked, id_margin, skipped_ids, resumed_from, warnings, refusal)
+    resumed_from, is_move = target.marker.done if target.marker else 0, is_move and not refusal
+    return Restore(store, Path(file), content, asked, id_margin, skipped_ids, resumed_from, warnings, refusal, is_move)
 
 
 def _ask_agents(

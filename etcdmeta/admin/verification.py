@@ -18,7 +18,7 @@ from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.copies.verification_progress import find_progress_period
 from etcdmeta.errors import InvalidInput, Refused, WaitTimedOut
 from etcdmeta.model.damaged_copies import find_damaged_copies
-from etcdmeta.model.files_after_restore_rules import never_merged_files
+from etcdmeta.model.files_after_restore_rules import unmerged_files
 from etcdmeta.model.moves import describe_down
 from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.snapshot import Snapshot
@@ -168,14 +168,14 @@ def _describe_awaited_holders(snapshot: Snapshot, shard_ids: set[int]) -> dict[i
 
 
 def _describe_unmerged_files(snapshot: Snapshot, shard_ids: set[int]) -> dict[int, str]:
-    """Returns a problem for each shard that has kept files which no node has merged.
+    """Returns a problem for each shard that has kept files from which its owners have not pulled.
 
     Kept files are not pushed. So the owners can agree with each other, and all lack the points of these files.
     """
     return {
         shard_id: f"node {node_id} keeps files from before the restore that are not merged; "
         "see `etcdmeta cluster files`"
-        for node_id, unmerged in never_merged_files(snapshot).items()
+        for node_id, unmerged in unmerged_files(snapshot).items()
         for shard_id in unmerged & shard_ids
     }
 

@@ -30,6 +30,7 @@ from etcdmeta.errors import ConflictPersists, Fenced, NotFound, PrefixNotEmpty, 
 from etcdmeta.model.entities import ClusterRecord, Liveness, Node
 from etcdmeta.model.epochs import KnownHistory, begin_epoch, check_id_margin, skip_ids
 from etcdmeta.model.names import canonical_address, text_from_bytes
+from etcdmeta.model.restore_doubts import is_settled
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.records import keys
@@ -86,6 +87,7 @@ def restore_backup(
     retry_timeout: float = RETRY_TIMEOUT,
     id_margin: int | None = None,
     known: Iterable[Snapshot] = (),
+    is_move: bool = False,
 ) -> RestoreResult:
     """Restores the cluster of a backup under a name that has no cluster. Its agents may be running.
 
@@ -95,6 +97,9 @@ def restore_backup(
     Ids that were handed out after the backup must not be used again. So the counters continue ``id_margin`` above
     all ids in the backup, in etcd, and in ``known``: later snapshots of the cluster, such as those of its agents.
     By default, the margin grows with the age of the backup.
+
+    Reads fail until the nodes have reported their files. With ``is_move`` they do not: the caller has made sure that
+    the cluster is read-only in the etcd which it leaves, and that the backup has all its changes.
 
     ``source`` is the name of the file, for people. ``now`` is in nanoseconds since 1970. ``report`` is called with the
     number of records that are written, and of all records.
@@ -135,6 +140,7 @@ def restore_backup(
         known=history | KnownHistory(highest_ids=skipped.counters),
         now=now,
         id_margin=0,
+        is_move=is_move and is_settled(snapshot),
     )
     operation_id = new_operation_id()
     writer.finish(_make_last_records(backup, cluster, marker, operation_id, now), keys.ledger(operation_id))

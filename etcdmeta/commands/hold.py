@@ -1,4 +1,4 @@
-"""Commands for the time after a restore: nodes report and merge their files, and an operator releases the cluster.
+"""Commands for the time after a restore: nodes report their files, and an operator releases the cluster.
 
 schemas/README.md has the rules, under "Files after a restore".
 """
@@ -13,13 +13,13 @@ from etcdmeta.commands.base import (
     CommandContext,
     PreparedTransaction,
     TransactionBuilder,
-    check_reason,
     check_unsigned,
     unchanged,
 )
 from etcdmeta.errors import ClusterHeld, NotFound, Refused
 from etcdmeta.model.entities import ClusterRecord
-from etcdmeta.model.files_after_restore_record import FileReport, MergeState
+from etcdmeta.model.epochs import unaccepted_restore
+from etcdmeta.model.files_after_restore_record import FileReport, UnlistedRange
 from etcdmeta.model.files_after_restore_rules import kept_files, still_kept, still_released
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.snapshot import Snapshot
@@ -59,7 +59,7 @@ class ReleaseCluster(Command):
 
 
 class HoldCluster(Command):
-    """Holds the cluster again, to merge the files of a node that has returned after the release.
+    """Holds the cluster again after its release.
 
     Writes: ``cluster``.
     Errors: `Refused` (there was another restore).
@@ -77,12 +77,31 @@ class HoldCluster(Command):
         return _set_held(cluster, held=True).build("held the cluster: plans, repair and retention wait")
 
 
-class ReportFiles(Command):
+class RestoreReport:
+    """For the commands of nodes after a restore. Reads wait for them, so a read-only cluster allows them."""
+
+    ALLOWED_WHEN_READ_ONLY: ClassVar[bool] = True
+
+    @property
+    def lasting(self) -> bool:
+        return False
+
+
+def require_accepted_epoch(snapshot: Snapshot, epoch: int) -> ClusterRecord:
+    """`require_epoch` for a `RestoreReport`, which the store also lets pass before a restore is accepted."""
+    if snapshot.has_unaccepted_restore:
+        raise unaccepted_restore()
+    return require_epoch(snapshot, epoch)
+
+
+class ReportFiles(RestoreReport, Command):
     """Stores the `FileReport` of a node. Shards that an earlier report of this epoch keeps stay kept.
+
+    ``unlisted`` has the fields of each `UnlistedRange`, and counts only in the first report that ``is_checked``.
 
     Compares: ``mod(files/N)``.
     Writes: ``files/N``.
-    Errors: `NodeNotFound`, `InvalidInput`, `Refused` (there was another restore).
+    Errors: `NodeNotFound`, `InvalidInput`, `ClusterRestored`, `Refused` (there was another restore).
     """
 
     NAME: ClassVar[str] = "report files"
@@ -92,18 +111,21 @@ class ReportFiles(Command):
     shards: tuple[int, ...] = ()
     kept: tuple[int, ...] = ()
     is_final: bool = False
+    is_checked: bool = False
+    unlisted: tuple[tuple[int, str, str, int, int, tuple[int, ...]], ...] = ()
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
-        require_epoch(snapshot, self.epoch)
+        require_accepted_epoch(snapshot, self.epoch)
         check_unsigned((*self.shards, *self.kept), "id")
         node = snapshot.node(self.node_id)
         report = snapshot.file_report(node.id) or FileReport(node_id=node.id, epoch=self.epoch)
         kept, released = still_kept(snapshot, report, self.kept), still_released(snapshot, report)
-        merge = MergeState.NONE if self.is_final else report.merge
-        builder = _update(
-            snapshot, report, shards=self.shards, kept=kept, released=released, is_final=self.is_final, merge=merge
-        )
+        if self.is_checked and not report.is_checked:
+            ranges = (dict(zip(UnlistedRange.model_fields, each, strict=True)) for each in self.unlisted)
+            unlisted = tuple(UnlistedRange.model_validate(each) for each in ranges)
+            report = report.model_copy(update={"is_checked": True, "unlisted": unlisted})
+        builder = _update(snapshot, report, shards=self.shards, kept=kept, released=released, is_final=self.is_final)
         return builder.build(f"node {node.id} keeps files of {pluralize(len(kept), 'shard')} from before the restore")
 
 
@@ -159,61 +181,6 @@ def _not_kept(shard_id: int) -> NotFound:
         rule="only files that a node has reported as kept can be released",
         remedy="`etcdmeta cluster files` lists them",
     )
-
-
-class RequestMerge(Command):
-    """Asks a node to merge the files of other nodes into its shards, and to repeat the steps that have failed.
-
-    Compares: ``mod(files/N)``.
-    Writes: ``files/N``.
-    Errors: `NodeNotFound`, `NotFound` (the node has not reported), `Refused` (there was another restore).
-    """
-
-    NAME: ClassVar[str] = "request merge"
-
-    node_id: int
-    epoch: int
-
-    def prepare(self, context: CommandContext) -> PreparedTransaction:
-        snapshot = context.snapshot
-        report = _require_report(snapshot, self.node_id, self.epoch)
-        builder = _update(snapshot, report, merge=MergeState.REQUESTED, failed_shards=(), failed_sources=(), failure="")
-        return builder.build(f"asked node {self.node_id} to merge copies")
-
-
-class ReportMerge(Command):
-    """Reports that a node is merging, with the steps that have ended since its last report: (shard id, source node).
-
-    Compares: ``mod(files/N)``.
-    Writes: ``files/N``.
-    Errors: `InvalidInput`, and those of `RequestMerge`.
-    """
-
-    NAME: ClassVar[str] = "report merge"
-
-    node_id: int
-    epoch: int
-    merged: tuple[tuple[int, int], ...] = ()
-    failed: tuple[tuple[int, int], ...] = ()
-    failure: str = ""
-
-    def prepare(self, context: CommandContext) -> PreparedTransaction:
-        check_unsigned((i for step in (*self.merged, *self.failed) for i in step), "id")
-        report = _require_report(context.snapshot, self.node_id, self.epoch)
-        merged = sorted(report.merged.union(self.merged))
-        failed = sorted(report.failed.union(self.failed).difference(merged))
-        builder = _update(
-            context.snapshot,
-            report,
-            merge=MergeState.RUNNING,
-            merged_shards=tuple(shard_id for shard_id, _ in merged),
-            merged_sources=tuple(source for _, source in merged),
-            failed_shards=tuple(shard_id for shard_id, _ in failed),
-            failed_sources=tuple(source for _, source in failed),
-            failure=check_reason(self.failure) or report.failure,
-        )
-        summary = f"node {self.node_id} has merged {pluralize(len(merged), 'copy', 'copies')}"
-        return builder.build(summary + (f"; {len(failed)} failed" if failed else ""))
 
 
 def require_epoch(snapshot: Snapshot, epoch: int) -> ClusterRecord:

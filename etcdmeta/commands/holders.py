@@ -9,7 +9,7 @@ from etcdmeta.commands.hold import require_epoch
 from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.commands.shard import ShardEdit, check_attempt
 from etcdmeta.errors import Refused
-from etcdmeta.model.holders import find_last_loss, is_unknown_holder, list_lacking_owners
+from etcdmeta.model.holders import find_last_loss, is_unknown_holder, list_complete_holders, list_lacking_owners
 
 
 class EndPull(Command):
@@ -19,7 +19,8 @@ class EndPull(Command):
     for its files. ``epoch``, ``attempt`` and ``lost_at``, the time of the latest `DataLoss`, are from before that work.
 
     After a pull from a holder that does not serve, the other owners that await it must also pull from this one.
-    Otherwise they would differ for good if that holder were given up, or lost its files.
+    Otherwise they would differ for good if that holder were given up, or lost its files. The same goes for an owner
+    that ``lacks_points``, and has now got them from a complete node.
 
     Compares: ``mod(group)``.
     Writes: ``group``.
@@ -55,12 +56,22 @@ class EndPull(Command):
         if self.holder not in owner.holders:
             return edit.unchanged(summary, owner)
         edit.put_owner(self.node_id, holders=tuple(node_id for node_id in owner.holders if node_id != self.holder))
-        if self.has_pulled and all(each.node_id != self.holder for each in shard.serving_owners()):
+        completes = owner.lacks_points and self.holder in list_complete_holders(context.snapshot, shard, owner)
+        if completes:
+            _record_complete_copy(edit, self.node_id)
+        if self.has_pulled and (completes or all(each.node_id != self.holder for each in shard.serving_owners())):
             for other in list_lacking_owners(shard, self.holder):
                 if other.node_id != self.node_id:
                     edit.put_owner(other.node_id, holders=tuple(sorted({*other.holders, self.node_id})))
         edit.builder.involve_nodes([self.holder])
         return edit.build(summary, owner)
+
+
+def _record_complete_copy(edit: ShardEdit, node_id: int) -> None:
+    doubt = edit.shard.restore_doubt
+    doubt.complete[:] = sorted({*doubt.complete, node_id})
+    doubt.freed[:] = [other for other in doubt.freed if other != node_id]
+    edit.put_owner(node_id, lacks_points=False)
 
 
 class AddHolder(Command):

@@ -166,6 +166,7 @@ class MarkShardDropped(Command):
         shard.last_attempt += 1
         shard.drop_attempt = shard.last_attempt
         del shard.former_owners[:]  # Nobody may pull their points again.
+        shard.ClearField("restore_doubt")
         edit.require_group_unchanged()
         edit.write_group()
         return edit.builder.build(f"the points of shard {shard.id} are dropped", result)

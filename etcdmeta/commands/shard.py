@@ -224,6 +224,9 @@ def begin_copy(edit: ShardEdit, source: int, target: int) -> PreparedTransaction
     attempt, now = shard.last_attempt, edit.context.now
     edit.put_owner(target, status=OwnerStatus.COPYING, source=source, attempt=attempt, since=now, reason="")
     edit.put_owner(target, holders=tuple(node_id for node_id in source_owner.holders if node_id != target))
+    if shard.HasField("restore_doubt"):  # The source exports nothing while it lacks points.
+        edit.put_owner(target, lacks_points=False)
+        shard.restore_doubt.freed[:] = [node_id for node_id in shard.restore_doubt.freed if node_id != target]
     if existing is not None:
         edit.put_owner(target, retries=_count_retries(edit, existing))
     if is_catching_up:
@@ -743,13 +746,17 @@ class ShardEdit:
     def record_data_loss(self, node_id: int, cause: str, advice: str = "") -> None:
         """Stores that this owner serves without a copy that is known to be complete; see `DataLoss`.
 
-        The owner must then pull from all nodes that may have files, and so must the running copies of it. Adds a
-        sentence to ``notices``, which `build` passes on.
+        The owner must then pull from all nodes that may have files, and so must the running copies of it. The loss
+        replaces a `RestoreDoubt`. Adds a sentence to ``notices``, which `build` passes on.
         """
         holders = {*self.shard.former_owners, *(owner.node_id for owner in self.shard.owners)}
         for owner in self.shard.owners:
             if owner.node_id == node_id or (owner.status == OwnerStatus.COPYING and owner.source == node_id):
                 owner.holders[:] = sorted(holders - {node_id, owner.node_id})
+            elif owner.lacks_points:
+                owner.holders[:] = sorted(holders - {owner.node_id})
+            owner.lacks_points = False
+        self.shard.ClearField("restore_doubt")
         del self.shard.damaged_holders[:]
         self.shard.named_loss = self.context.now
         self.shard.data_losses.add(time=self.context.now, node_id=node_id, cause=cause)

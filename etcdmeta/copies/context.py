@@ -22,8 +22,11 @@ from etcdmeta.errors import Fenced, Refused, TooStale
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.replication.doubts import Doubts
+from etcdmeta.replication.drop_confirmation import NO_SHARD
 from etcdmeta.replication.expired_shards import ExpiredShards
 from etcdmeta.replication.gate import find_checks, find_expired_shards, find_gate_doubts
+from etcdmeta.replication.noting import Noting
+from etcdmeta.replication.shard_notes import ShardNotes
 from etcdmeta.replication.stored_shards import StoredShards
 from etcdmeta.replication.tickets import Destination
 from etcdmeta.store import Fence, MetaStore
@@ -93,6 +96,7 @@ class JobContext:
     - ``searched_shards``: None if nobody records which shards have data. A `DatabaseNode` passes its own.
     - ``damage_gate``: the gate, unless it is a stand-in that has only what deletions need.
     - ``doubt_keeper``: None if the gate knows no doubt.
+    - ``noting``: keeps the notes that a restore needs. None without a gate.
     - ``expired_shards``: None if there is neither a `Gate` nor a ``grace_file`` beside which to keep them.
     - ``sharing``: gives the owners of a shard this node's rows. None if the database cannot do that.
     - ``can_check_files``: whether the transfer has `ShardTransfer.check_files`, or gets it from the gate.
@@ -144,6 +148,7 @@ class JobContext:
         self.expired_shards = find_expired_shards(gate)
         if self.expired_shards is None and self.grace_file is not None:
             self.expired_shards = ExpiredShards(self.grace_file)
+        self.noting = None if gate is None else self._find_noting(gate)
         self.finished_copies = 0
         """How many copies and merges have brought rows to the node. Those do not pass its gate."""
         self.sharing: Sharing | None = None
@@ -157,6 +162,13 @@ class JobContext:
         )
         """See `RowTransfer.give_tombstones`."""
         self.can_measure = getattr(transfer, "can_measure_shards", False) is True
+
+    def _find_noting(self, gate: DropGate) -> Noting:
+        """The gate of a database in another process keeps no notes, so they are beside the file of grace periods."""
+        if (doubts := find_gate_doubts(gate)) is not None:
+            return doubts.noting
+        path = None if self.grace_file is None else self.grace_file.with_name(f"{self.grace_file.name}.shards")
+        return Noting(self.store, self.node_id, ShardNotes(path))
 
     def count_changes(self) -> int:
         """Rises after the node has stored rows, as far as this process can see that."""
@@ -182,8 +194,12 @@ class JobContext:
         """Deletes the files of a shard, which the caller has reserved. With ``is_for_size``, it notes the shard."""
         async with nullcontext() if self.gate is None else self.gate.drop(shard_id):
             problem = await self._note_expired(shard_id) if is_for_size else ""
+            noting = self.noting if shard_id != NO_SHARD else None
+            is_noted = noting is None or await self.threads.run(noting.note_freed, shard_id)
             await await_callback("drop", self.transfer.drop(shard_id))
-            # A full disk may take the note only now.
+            # A full disk may take the notes only now.
+            if noting is not None and not is_noted:
+                await self.threads.run(noting.notes.save)
             if problem and (problem := await self._note_expired(shard_id)):
                 log.warning(
                     "cannot note that shard %d was deleted, so a restore may show it empty: %s", shard_id, problem

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Collection
+from operator import is_
 from typing import Any
 
 from etcdmeta.commands.doubts import ReportDoubts
@@ -16,6 +17,7 @@ from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.starts_record import MAX_DOUBT_IDS, MAX_WRITTEN_SHARDS, NO_LIST, DoubtReport
 from etcdmeta.replication.gate_start import read_current
+from etcdmeta.replication.noting import is_check_due
 from etcdmeta.store.listeners import Publication
 
 log = logging.getLogger(__name__)
@@ -42,12 +44,12 @@ class DoubtReporting(NodeJob):
         self._turn = asyncio.Lock()
         """Otherwise an older report could replace a newer one."""
         self._has_absent_askers = False
-        self._seen: tuple[object, object] = (None, None)
+        self._seen: tuple[object, ...] = (None,)
 
     def notice(self, publication: Publication) -> Urgency:
-        tables, (starts, cluster) = publication.snapshot.tables, self._seen
-        self._seen = (tables.starts, tables.cluster)
-        if tables.starts is not starts or tables.cluster is not cluster:
+        tables, seen = publication.snapshot.tables, self._seen
+        self._seen = (tables.starts, tables.cluster, tables.file_reports)
+        if not all(map(is_, self._seen, seen)):
             return Urgency.SOON
         return Urgency.USUAL if self.doubts or self._has_absent_askers else Urgency.NONE
 
@@ -72,6 +74,8 @@ class DoubtReporting(NodeJob):
         context, question = self._context, self.question
         snapshot = context.store.latest()
         if snapshot.cluster is None or snapshot.has_unaccepted_restore:
+            return False
+        if _would_stop_reads(snapshot, context.node_id):
             return False
         if question is None or (self.doubts and question.asked_revision and question.epoch != snapshot.cluster.epoch):
             snapshot = read_current(context.store, None)
@@ -142,6 +146,11 @@ class DoubtReporting(NodeJob):
             "written_since": since,
             "written_shards": tuple(sorted(written)),
         }
+
+
+def _would_stop_reads(snapshot: Snapshot, node_id: int) -> bool:
+    """A node that joins or is upgraded after a restore reports its files first, so that nobody has to await it."""
+    return is_check_due(snapshot, node_id) and find_stored_report(snapshot, node_id) is None
 
 
 def _shows_same(stored: DoubtReport, report: DoubtReport) -> bool:

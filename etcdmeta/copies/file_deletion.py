@@ -32,6 +32,7 @@ from etcdmeta.model.leftover_files_rules import Fate, Origin, find_leftovers, fi
 from etcdmeta.model.max_size import find_deleted_for_size
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.codec import parse_group
+from etcdmeta.replication.noting import is_check_due
 from etcdmeta.store.listeners import Publication
 from etcdmeta.throttle import Throttle
 
@@ -157,8 +158,9 @@ class FileDeletion(NodeJob):
         await asyncio.gather(self._deletions.close(), self._hand_overs.close())
 
     def _find_interval(self, *, is_reported: bool) -> float:
-        """While the cluster is held, an operator waits for the node's report."""
-        is_awaited = self._context.store.latest().is_held and not is_reported
+        """After a restore, reads or an operator wait for the node's report."""
+        snapshot = self._context.store.latest()
+        is_awaited = not is_reported and (snapshot.is_held or is_check_due(snapshot, self._context.node_id))
         return min(self._context.times.check, self._look_every) if is_awaited else self._look_every
 
     def _decide(self, findings: Findings, record: Leftovers | None, news: News, seen: Snapshot) -> _Decision:

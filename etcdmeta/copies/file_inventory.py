@@ -10,9 +10,9 @@ from typing import NamedTuple
 from etcdmeta.cache.changes import Change
 from etcdmeta.commands.cluster import AcceptRestore
 from etcdmeta.commands.hold import ReportFiles
-from etcdmeta.commands.replication import SetGateUse
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.dropped_files import DroppedFiles
+from etcdmeta.copies.restore_check import RestoreCheck
 from etcdmeta.errors import EtcdMetaError, Refused, StoreClosed, Unavailable
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.epochs import MAX_ID_MARGIN
@@ -20,13 +20,16 @@ from etcdmeta.model.files_after_restore_record import FileReport
 from etcdmeta.model.files_after_restore_rules import next_report, was_restored
 from etcdmeta.model.leftover_files_rules import Origin, find_leftovers, find_places
 from etcdmeta.model.report_schedule import ReportSchedule
+from etcdmeta.model.shard_notes import Member
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import RecordKind
+from etcdmeta.replication.noting import is_check_due
 from etcdmeta.store.ids import read_next_ids
 
 log = logging.getLogger(__name__)
 
 _LEDGER_TIMEOUT_SECONDS = 60.0
+_DOUBTS_PER_COMMIT = 16
 
 
 class Findings(NamedTuple):
@@ -111,7 +114,8 @@ class FileInventory:
         unskipped = [i for i in report.kept if counter < i <= counter + MAX_ID_MARGIN]
         if unskipped and snapshot.cluster.epoch_start:
             self._skip_ids(max(unskipped))
-        is_reported = report == stored or self._store_report(report)
+        check = self._prepare_check(snapshot, shard_ids - dropped.proven)
+        is_reported = (report == stored and check is None) or self._store_report(report, stored, check)
         self._unstored = None if is_reported else report
         return Findings(
             epoch,
@@ -151,13 +155,32 @@ class FileInventory:
         except EtcdMetaError as error:
             log.warning("cannot skip the id of the kept shard %d yet: %s", shard_id, error.message)
 
-    def _store_report(self, report: FileReport) -> bool:
-        commits = self._context.commits
-        command = ReportFiles(**{name: getattr(report, name) for name in ReportFiles.model_fields})
+    def _prepare_check(self, snapshot: Snapshot, with_files: Collection[int]) -> RestoreCheck | None:
+        context = self._context
+        if context.noting is None or not is_check_due(snapshot, context.node_id):
+            return None
+        lost = context.store.internal.lost_snapshot()
+        return RestoreCheck(snapshot, context.node_id, context.noting.notes, lost, with_files)
+
+    def _commit_check(self, check: RestoreCheck, report: FileReport, stored: FileReport | None) -> dict[str, object]:
+        """Commits the doubts, which must be complete before the report ends the wait. Returns its further fields."""
+        context, snapshot = self._context, self._context.store.latest()
+        node = snapshot.node(context.node_id)
+        own = Member(node.id, node.host, node.reports_liveness, can_report=False)
+        for recall in check.list_recalls(own):
+            context.commits.execute(recall)
+        doubts = list(check.list_doubts(_list_unexplained(snapshot, report, stored)))
+        for start in range(0, len(doubts), _DOUBTS_PER_COMMIT):
+            context.commits.execute(*doubts[start : start + _DOUBTS_PER_COMMIT])
+        unlisted = tuple(tuple(value for _, value in each) for each in check.find_unlisted(report))
+        return {"is_checked": True, "unlisted": unlisted}
+
+    def _store_report(self, report: FileReport, stored: FileReport | None, check: RestoreCheck | None) -> bool:
+        fields = {name: getattr(report, name) for name in ("node_id", "epoch", "shards", "kept", "is_final")}
         try:
-            if self._context.gate is not None:  # the restored record of the node may be older than its gate
-                commits.execute(SetGateUse(node_id=report.node_id, uses_gate=True))
-            (outcome,) = commits.execute(command)
+            if check is not None:
+                fields |= self._commit_check(check, report, stored)
+            (outcome,) = self._context.commits.execute(ReportFiles(**fields))
         except StoreClosed:
             raise
         except EtcdMetaError as error:
@@ -166,6 +189,17 @@ class FileInventory:
             return False
         log.log(logging.WARNING if report.kept else logging.INFO, "%s", outcome.summary)
         return True
+
+
+def _list_unexplained(snapshot: Snapshot, report: FileReport, stored: FileReport | None) -> set[int]:
+    """The shards whose files may have points that the owners lack, if the node has no note of them.
+
+    A node of 0.7.0 may have made its final report long ago. Since then, only its kept files were left alone.
+    """
+    start = snapshot.cluster.epoch_start if snapshot.cluster else None
+    if start is not None and start.is_move:
+        return set()
+    return {*report.kept, *(() if stored is not None and stored.is_final else report.shards)} - set(report.released)
 
 
 def is_restore_news(change: Change, node_id: int) -> bool:

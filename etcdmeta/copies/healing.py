@@ -16,7 +16,7 @@ from etcdmeta.copies.shard_tasks import ShardTasks
 from etcdmeta.errors import EtcdMetaError, StoreClosed
 from etcdmeta.model.damage import may_salvage, must_step_back
 from etcdmeta.model.entities import Shard, ShardOwner
-from etcdmeta.model.files_after_restore_rules import find_owner
+from etcdmeta.model.files_after_restore_rules import find_owner, kept_files
 from etcdmeta.model.holders import list_lacking_owners
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.persistentmap import EMPTY_MAP, PersistentMap
@@ -262,10 +262,12 @@ class Healing(NodeJob):
         """Lets the owners get the intact points of damaged leftover files, from which no pull succeeds.
 
         A node that can push only reports the damage, because its push needs no space and changes no file. Any other
-        node salvages the files once. If they are damaged again, it reports that they cannot be pulled from.
+        node salvages the files once, and so does each after a restore, because kept files are never pushed. If they
+        are damaged again, it reports that they cannot be pulled from.
         """
         context = self._context
-        will_salvage = context.sharing is None and shard_id not in self._salvaged_leftovers
+        will_push = context.sharing is not None and shard_id not in (kept_files(snapshot).get(context.node_id) or ())
+        will_salvage = not will_push and shard_id not in self._salvaged_leftovers
         await self._give_tombstones(snapshot, shard_id)
         report = ReportDamagedLeftovers(shard_id=shard_id, node_id=context.node_id, will_salvage=will_salvage)
         await context.threads.run(context.commits.execute, report)

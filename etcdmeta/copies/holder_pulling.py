@@ -1,4 +1,4 @@
-"""`HolderPulling`: ends the doubt that follows a loss (schemas/README.md, "After a loss")."""
+"""`HolderPulling`: ends the doubt that follows a loss or a restore (schemas/README.md, "After a loss")."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Hashable
 from functools import partial
 
 from etcdmeta.commands.holders import EndPull
+from etcdmeta.commands.restore_doubts import ReportShortfall
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.own_shards import ShardsWithHolders
@@ -16,6 +17,7 @@ from etcdmeta.errors import EtcdMetaError
 from etcdmeta.model.doubts import find_doubt_after_loss
 from etcdmeta.model.holders import list_holders
 from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.restore_doubts import find_shortfall
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.doubts import Doubts, HolderPull
 from etcdmeta.store.listeners import Publication
@@ -25,7 +27,7 @@ from etcdmeta.throttle import Throttle
 class HolderPulling(NodeJob):
     """Pulls from the holders that the node's records name, ``at_once`` shards at a time, and commits each success."""
 
-    NAME = "pulling after a loss"
+    NAME = "pulling after a loss or a restore"
 
     def __init__(self, context: JobContext, doubts: Doubts, tries: PullTries, at_once: int) -> None:
         super().__init__(context)
@@ -64,9 +66,14 @@ class HolderPulling(NodeJob):
     def _plan(self) -> dict[int, Hashable]:
         self._has_holders = True  # Until that is known, all news must lead to another step.
         snapshot = self._context.store.latest()
-        shard_ids = [shard.id for shard, owner in self._shards.find(snapshot) if list_holders(snapshot, shard, owner)]
-        self._has_holders = bool(shard_ids)
-        return {shard_id: pulls for shard_id in shard_ids if (pulls := self._list_pulls(snapshot, shard_id))}
+        found = self._shards.find(snapshot)
+        waiting = [(shard, o) for shard, o in found if o.lacks_points or list_holders(snapshot, shard, o)]
+        self._has_holders = bool(waiting)
+        work = {
+            shard.id: find_shortfall(snapshot, shard, owner) or self._list_pulls(snapshot, shard.id)
+            for shard, owner in waiting
+        }
+        return {shard_id: each for shard_id, each in work.items() if each}
 
     def _list_pulls(self, snapshot: Snapshot, shard_id: int) -> tuple[HolderPull, ...]:
         """The pulls that are possible now."""
@@ -85,12 +92,21 @@ class HolderPulling(NodeJob):
     async def _pull_shard(self, shard_id: int) -> None:
         """Tries each pull once. If only its commit has failed, it repeats only that."""
         context = self._context
+        await context.threads.run(self._report_shortfall, shard_id)
         for pull in self._list_pulls(context.store.latest(), shard_id):
             if pull in self._doubts.uncommitted or await self._try_pull(pull):
                 self._doubts.note_holder_pull(pull)
                 end = EndPull(node_id=context.node_id, has_pulled=True, **pull._asdict())
                 if not isinstance(await context.threads.run(context.commits.try_once, end), EtcdMetaError):
                     self._doubts.uncommitted.discard(pull)
+
+    def _report_shortfall(self, shard_id: int) -> None:
+        context, snapshot = self._context, self._context.store.latest()
+        _, shard = find_live_shard(snapshot, shard_id) or (None, None)
+        owner = None if shard is None else shard.owner(context.node_id)
+        if shard is not None and owner is not None and find_shortfall(snapshot, shard, owner):
+            epoch = snapshot.position.epoch
+            context.commits.try_once(ReportShortfall(shard_id=shard_id, node_id=context.node_id, epoch=epoch))
 
     async def _try_pull(self, pull: HolderPull) -> bool:
         context, shard_id = self._context, pull.shard_id

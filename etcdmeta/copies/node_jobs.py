@@ -25,13 +25,14 @@ from etcdmeta.copies.healing import Healing
 from etcdmeta.copies.holder_pulling import HolderPulling
 from etcdmeta.copies.job import NodeJob, Urgency
 from etcdmeta.copies.lost_shards import LostShardSearch
-from etcdmeta.copies.merging import ShardMerger
+from etcdmeta.copies.note_keeping import NoteKeeping
 from etcdmeta.copies.pull_tries import PullTries
 from etcdmeta.copies.pulling import Pulling
 from etcdmeta.copies.size_reporting import SizeReporting
 from etcdmeta.copies.start_count import StartCount
 from etcdmeta.copies.verifying import Verifying
 from etcdmeta.errors import StoreClosed
+from etcdmeta.replication.doubts import Doubts
 from etcdmeta.store.listeners import Publication
 from etcdmeta.threads import run_in_thread
 
@@ -130,9 +131,12 @@ def _make_jobs(
     reporting = None
     if context.doubt_keeper is not None:
         reporting = DoubtReporting(context, context.doubt_keeper)
-        tries = PullTries(context, reporting)
+        tries = PullTries(context, reporting.doubts, reporting.wake)
         jobs += [Pulling(context, context.doubt_keeper, reporting, tries, at_once), reporting]
         jobs.append(HolderPulling(context, reporting.doubts, tries, at_once))
+    elif context.gate is not None:  # It pulls only after a restore.
+        doubts = Doubts(context.node_id, 0, has_all_shards=False)
+        jobs.append(HolderPulling(context, doubts, PullTries(context, doubts, lambda: None), at_once))
     jobs.append(Copier(context, requested, inventory, at_once, reporting))
     jobs.append(FileDeletion(context, inventory, unowned, saving, look_every))
     if saving is not None:
@@ -140,7 +144,8 @@ def _make_jobs(
     jobs.append(SizeReporting(context))
     if context.gate is not None:
         jobs.append(CatchingUp(context, requested, at_once))
-        jobs.append(ShardMerger(context, inventory, at_once))
+    if context.noting is not None:
+        jobs.append(NoteKeeping(context, context.noting))
     if context.damage_gate is not None:
         jobs.append(Healing(context, context.damage_gate))
         if context.count_ended_writes is not None or context.sharing is not None:  # The agent's stand-in may lack both.

@@ -38,7 +38,7 @@ class OwnShards:
 
 
 class ShardsWithHolders:
-    """Finds the shards at which a node must still pull after a loss, or is a holder.
+    """Finds the shards at which a node must still pull after a loss or a restore, or is a holder.
 
     It reads only the groups that have changed. Call its methods in a thread.
     """
@@ -52,7 +52,7 @@ class ShardsWithHolders:
     def find(self, snapshot: Snapshot) -> list[tuple[Shard, ShardOwner]]:
         """Those at which the node must pull, each with its record, the newest first."""
         owned = ((shard, shard.owner(self._node_id)) for shard in self._list_shards(snapshot))
-        return [(shard, owner) for shard, owner in owned if owner is not None and owner.holders]
+        return [(shard, owner) for shard, owner in owned if owner is not None and (owner.holders or owner.lacks_points)]
 
     def find_held(self, snapshot: Snapshot) -> list[Shard]:
         """Those of which the node is a holder, and no owner."""
@@ -70,7 +70,8 @@ class ShardsWithHolders:
         return [shard for _, shard in filter(None, (find_live_shard(snapshot, i) for i in shard_ids))]
 
     def _takes_part(self, shard: pb.Shard) -> bool:
-        return any(self._node_id in (owner.node_id, *owner.holders) for owner in shard.owners if owner.holders)
+        pulling = (owner for owner in shard.owners if owner.holders or owner.lacks_points)
+        return any(self._node_id in (owner.node_id, *owner.holders) for owner in pulling)
 
 
 def _is_incomplete(stored: pb.ShardOwner) -> bool:

@@ -1,4 +1,4 @@
-"""`PullTries`: runs single pulls, after a crash or after a loss, and shows why one fails."""
+"""`PullTries`: runs single pulls, after a crash, a loss or a restore, and shows why one fails."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from collections.abc import Callable, Coroutine
 from etcdmeta.copies.cancellation import fail_if_cancelled_within
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.copy_failure import describe_source_failure
-from etcdmeta.copies.doubt_reports import DoubtReporting
 from etcdmeta.errors import StoreClosed
+from etcdmeta.replication.doubts import Doubts
 from etcdmeta.replication.marks import shorten_reason
 
 log = logging.getLogger(__name__)
@@ -19,10 +19,10 @@ log = logging.getLogger(__name__)
 class PullTries:
     """Shows one failing pull at a time, so that many cause one report. Use it in one event loop."""
 
-    def __init__(self, context: JobContext, reporting: DoubtReporting) -> None:
+    def __init__(self, context: JobContext, doubts: Doubts, on_change: Callable[[], None]) -> None:
         self._context = context
-        self._reporting = reporting
-        self._doubts = reporting.doubts
+        self._doubts = doubts
+        self._on_change = on_change
         self._is_failing_pull_needed: Callable[[], bool] | None = None
 
     async def run(
@@ -65,9 +65,9 @@ class PullTries:
             self._is_failing_pull_needed = is_needed
             self._doubts.problem = shorten_reason(problem)
             log.warning("pulling will be tried again: %s", self._doubts.problem)
-            self._reporting.wake()
+            self._on_change()
 
     def forget_solved_problem(self) -> None:
         if self._is_failing_pull_needed is not None and not self._is_failing_pull_needed():
             self._is_failing_pull_needed, self._doubts.problem = None, ""
-            self._reporting.wake()
+            self._on_change()

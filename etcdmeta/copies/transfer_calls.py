@@ -1,4 +1,4 @@
-"""Calls `ShardTransfer.copy`, for a copy, a merge or a pull."""
+"""Calls `ShardTransfer.copy`, for a copy or a pull."""
 
 from __future__ import annotations
 
@@ -16,9 +16,8 @@ from etcdmeta.copies.copy_room import Claim, CopyRoom, Report
 from etcdmeta.copies.headway import Headway
 from etcdmeta.copies.pace import Pace
 from etcdmeta.copies.shard_transfer import CopyJob, CopySource
-from etcdmeta.model.doubts import find_stored_report
+from etcdmeta.model.doubts import exports_for_merge, find_stored_report
 from etcdmeta.model.entities import Shard, ShardGroup
-from etcdmeta.model.files_after_restore_rules import MergeStep
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.tickets import (
     MERGE_TOKEN,
@@ -82,32 +81,28 @@ async def copy_shard(
         )
 
 
-async def merge_shard(context: JobContext, step: MergeStep) -> None:
-    """Adds the points of another node to a shard, without changing its owners. Raises whatever the transfer does."""
-    await _add_points_within_room(context, step.shard_id, step.source, MERGE_TOKEN)
-
-
 async def pull_from_holder(context: JobContext, shard_id: int, source: int) -> None:
-    """Like `merge_shard`, for a copy that is in doubt after a loss. It may have to fetch the whole shard."""
-    token = make_holder_destination(context.store.latest(), shard_id, source).ticket.token
-    await _add_points_within_room(context, shard_id, source, token)
+    """Adds the points of a holder to a shard, which may be all its points. Raises whatever the transfer does."""
+    snapshot = context.store.latest()
+    token = make_holder_destination(snapshot, shard_id, source).ticket.token
+    add = partial(_add_points, context, snapshot, shard_id, source, token)
+    await CopyRoom(context).run(Claim(shard_id, is_new=False), add, _no_report)
 
 
 def make_holder_destination(snapshot: Snapshot, shard_id: int, holder_id: int) -> Destination:
     """Its ticket passes `Gate.export` on a holder."""
-    knows_pulls = find_stored_report(snapshot, holder_id) is not None
-    token = PULL_ANY_TOKEN if knows_pulls else _find_plain_token(snapshot, shard_id)
+    if find_stored_report(snapshot, holder_id) is not None:
+        token = PULL_ANY_TOKEN
+    elif exports_for_merge(snapshot, snapshot.shard(shard_id), holder_id):
+        token = MERGE_TOKEN
+    else:
+        token = _find_plain_token(snapshot, shard_id)
     ticket = _make_ticket(snapshot, snapshot.group_of_shard(shard_id), snapshot.shard(shard_id), holder_id)
     return Destination(holder_id, _find_source(snapshot, holder_id).host, ticket._replace(token=token))
 
 
-async def _add_points_within_room(context: JobContext, shard_id: int, source: int, token: int) -> None:
-    add = partial(_add_points, context, context.store.latest(), shard_id, source, token)
-    await CopyRoom(context).run(Claim(shard_id, is_new=False), add, _no_report)
-
-
 async def pull_shard(context: JobContext, snapshot: Snapshot, shard_id: int, source: int, *, ends_doubt: bool) -> None:
-    """Like `merge_shard`, for a copy in doubt. With ``ends_doubt``, it fails unless the source is beyond doubt.
+    """Like `pull_from_holder`, after a crash. With ``ends_doubt``, it fails unless the source is beyond doubt.
 
     It also runs on a nearly full disk. It mostly adds nothing, and reads and drains are waiting for it.
     """
@@ -140,6 +135,8 @@ async def _add_points(
 
 async def _call_transfer(context: JobContext, job: CopyJob) -> None:
     """The points of a copy do not pass the gate, so this notes and counts them in its place."""
+    if context.noting is not None:
+        await context.threads.run(context.noting.note_owned, job.shard.id)
     if context.doubt_keeper is not None:
         await context.threads.run(context.doubt_keeper.note_write, job.shard.id)
     await await_callback("copy", context.transfer.copy(job))
@@ -171,4 +168,4 @@ def _extend_report(context: JobContext, shard_id: int, report: Report) -> Report
 
 
 async def _no_report(_done: int | None, _total: int | None) -> None:
-    """Merges and pulls count their shards, not their bytes."""
+    """Pulls count their shards, not their bytes."""

@@ -21,7 +21,7 @@ def has_other_intact_copy(shard: Shard, node_id: int, snapshot: Snapshot | None 
     """
     others = [other for other in shard.intact_owners(snapshot) if other.node_id != node_id]
     doubts = (None if snapshot is None else find_doubt(snapshot, shard, other) for other in others)
-    return any(doubt is None or {node_id}.issuperset(doubt.sources) for doubt in doubts)
+    return any(doubt is None or ({node_id}.issuperset(doubt.sources) and not doubt.is_binding) for doubt in doubts)
 
 
 def may_confirm_writes(shard: Shard, node_id: int) -> bool:

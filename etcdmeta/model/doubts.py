@@ -1,16 +1,16 @@
 """What a copy in doubt may do (schemas/README.md, "Copies in doubt"). Gates, jobs, planners and screens all ask here.
 
 After a crash, a gate passes what its own node has pulled. All others take that from the node's report, which can be
-seconds behind. After a loss, it is in the record of the owner.
+seconds behind. After a loss or a restore, it is in the record of the owner.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Collection, Container, Iterator
 from typing import NamedTuple
 
 from etcdmeta.model.entities import Shard, ShardOwner
-from etcdmeta.model.holders import list_holders
+from etcdmeta.model.holders import list_complete_holders, list_holders
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.starts_record import DoubtReport
 from etcdmeta.model.states import NodeState
@@ -22,10 +22,16 @@ class Doubt(NamedTuple):
     """The ids of the nodes from which a copy in doubt must still pull.
 
     While there are ``sources``, it answers no read, and is no source itself. The ``absent`` ones cannot be asked now.
+    After a restore, it mostly refuses for these, too. Then it ``is_binding``, and no read passes without etcd either.
     """
 
     sources: tuple[int, ...]
     absent: tuple[int, ...]
+    is_binding: bool = False
+
+    @property
+    def refuses(self) -> bool:
+        return bool(self.sources) or self.is_binding
 
 
 def find_report(snapshot: Snapshot, node_id: int) -> DoubtReport | None:
@@ -39,6 +45,28 @@ def find_stored_report(snapshot: Snapshot, node_id: int) -> DoubtReport | None:
     """Like `find_report`, but also for a node with an agent of 0.7.0, whose database may be newer."""
     record = snapshot.node_starts(node_id)
     return None if record is None else record.doubts
+
+
+def list_awaited_nodes(snapshot: Snapshot) -> list[int]:
+    """The ids of the nodes that can report their files after the restore, and have not. All shards wait for them."""
+    cluster = snapshot.cluster
+    if cluster is None or not cluster.epochs:
+        return []
+    unreported = snapshot.derive_from_file_reports(_list_unreported_nodes)
+    return [node_id for node_id, has_gate in unreported.items() if has_gate and find_report(snapshot, node_id)]
+
+
+def is_unreported(snapshot: Snapshot, node_id: int) -> bool:
+    """Whether a restore may have lost changes, and the node has not reported its files since."""
+    return node_id in snapshot.derive_from_file_reports(_list_unreported_nodes)
+
+
+def _list_unreported_nodes(snapshot: Snapshot) -> dict[int, bool]:
+    """By node id, whether it uses the gate."""
+    start = None if snapshot.cluster is None else snapshot.cluster.epoch_start
+    if start is None or start.is_move:
+        return {}
+    return {node.id: node.uses_gate for node in snapshot.nodes() if snapshot.file_report(node.id) is None}
 
 
 def list_reports(snapshot: Snapshot) -> Iterator[tuple[int, DoubtReport]]:
@@ -87,16 +115,52 @@ def find_doubt(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> Doubt | N
     if after_crash is None or after_loss is None:
         return after_crash or after_loss
     sources = {*after_crash.sources, *after_loss.sources}
-    return Doubt(tuple(sorted(sources)), tuple(sorted({*after_crash.absent, *after_loss.absent} - sources)))
+    absent = {*after_crash.absent, *after_loss.absent} - sources
+    return Doubt(tuple(sorted(sources)), tuple(sorted(absent)), after_loss.is_binding)
 
 
-def find_doubt_after_loss(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> Doubt | None:
-    """None also for an owner whose node knows no doubt, because it would never pull."""
-    if not (owner.holders and owner.serves) or find_report(snapshot, owner.node_id) is None:
+def find_doubt_after_loss(
+    snapshot: Snapshot, shard: Shard, owner: ShardOwner, pulled: Collection[int] = ()
+) -> Doubt | None:
+    """The doubt that follows a `DataLoss` or a restore. ``pulled``: holders whose pulls are not committed yet.
+
+    After a loss it is None for an owner whose node knows no doubt, because that would never pull.
+    """
+    if not owner.serves:
         return None
-    holders = list_holders(snapshot, shard, owner)
+    if (awaited := list_awaited_nodes(snapshot)) and _uses_gate(snapshot, owner.node_id):
+        return Doubt((), tuple(awaited), is_binding=True)
+    if not (owner.holders or owner.lacks_points):
+        return None
+    is_restored = shard.restore_doubt is not None and _uses_gate(snapshot, owner.node_id)
+    if not is_restored and find_report(snapshot, owner.node_id) is None:
+        return None
+    holders = [node_id for node_id in list_holders(snapshot, shard, owner) if node_id not in pulled]
     sources = tuple(node_id for node_id in holders if _can_give_points(snapshot, shard, node_id))
-    return Doubt(sources, tuple(node_id for node_id in holders if node_id not in sources)) if holders else None
+    absent = tuple(node_id for node_id in holders if node_id not in sources)
+    is_binding = is_restored and (
+        bool(sources)
+        or any(_gives_points_later(snapshot, shard, node_id) for node_id in absent)
+        or (owner.lacks_points and set(pulled).isdisjoint(list_complete_holders(snapshot, shard, owner)))
+    )
+    return Doubt(sources, absent, is_binding) if holders or is_binding else None
+
+
+def _uses_gate(snapshot: Snapshot, node_id: int) -> bool:
+    node = snapshot.find_node(node_id)
+    return node is not None and node.uses_gate
+
+
+def _gives_points_later(snapshot: Snapshot, shard: Shard, holder_id: int) -> bool:
+    """Whether an absent holder needs only to return. A damaged owner needs a source, so nobody must wait for it."""
+    owner = shard.owner(holder_id)
+    is_damaged = holder_id in shard.damaged_holders if owner is None else bool(owner.damage)
+    return not is_damaged and find_report(snapshot, holder_id) is not None
+
+
+def exports_for_merge(snapshot: Snapshot, shard: Shard, holder_id: int) -> bool:
+    """Whether the holder's gate exports its files for the `MERGE_TOKEN`, even if it knows no pulls."""
+    return snapshot.is_held and shard.restore_doubt is not None and _uses_gate(snapshot, holder_id)
 
 
 def _can_give_points(snapshot: Snapshot, shard: Shard, holder_id: int) -> bool:
@@ -105,9 +169,11 @@ def _can_give_points(snapshot: Snapshot, shard: Shard, holder_id: int) -> bool:
     if not (capabilities.serves_reads and capabilities.is_reachable):
         return False
     owner = shard.owner(holder_id)
-    if owner is not None:
-        return _can_be_asked(snapshot, owner)
-    return holder_id not in shard.damaged_holders and find_report(snapshot, holder_id) is not None
+    if holder_id in shard.damaged_holders if owner is None else owner.damage:
+        return False
+    if owner is not None and owner.serves:
+        return True
+    return find_report(snapshot, holder_id) is not None or exports_for_merge(snapshot, shard, holder_id)
 
 
 def find_doubt_after_crash(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> Doubt | None:
@@ -119,7 +185,7 @@ def find_doubt_after_crash(snapshot: Snapshot, shard: Shard, owner: ShardOwner) 
 def must_pull_first(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> bool:
     """Whether the owner refuses reads and copies because of a doubt."""
     doubt = find_doubt(snapshot, shard, owner)
-    return doubt is not None and bool(doubt.sources)
+    return doubt is not None and doubt.refuses
 
 
 def list_sources(snapshot: Snapshot, shard: Shard) -> tuple[ShardOwner, ...]:

@@ -215,7 +215,8 @@ class ShardOwner(FrozenModel):
     ``damage``: why the node has found its copy damaged; empty if it has not, or if the copy has healed. A damaged owner
     still `serves` only while no other one can. ``damage_accepted``: an operator has accepted the loss, and the node has
     not removed the damaged parts yet. ``healing_problem``: why its last try to remove them has failed.
-    ``faulty_source``: see `blamed_source`. ``holders``: the nodes from which it must still pull after a `DataLoss`.
+    ``faulty_source``: see `blamed_source`. ``holders``: the nodes from which it must still pull after a `DataLoss` or
+    a restore. ``lacks_points``: it serves, and must first pull from a complete node of the shard's `RestoreDoubt`.
     """
 
     node_id: Id
@@ -232,6 +233,7 @@ class ShardOwner(FrozenModel):
     faulty_source: int = 0
     healing_problem: str = ""
     holders: tuple[Id, ...] = ()
+    lacks_points: bool = False
 
     @property
     def failed_copies(self) -> int:
@@ -314,6 +316,21 @@ class DataLoss(FrozenModel):
     cause: str
 
 
+class RestoreDoubt(FrozenModel):
+    """After the restore that began ``epoch``, a node has known more of a shard than the metadata.
+
+    - ``known_epoch``, ``known_generation``: when a node has noted the latest state of the owners. 0 if none has.
+    - ``complete``: the nodes that served in that state, and the owners that have pulled from one of them.
+    - ``freed``: the nodes that have deleted their files, and have not made up for that by such a pull.
+    """
+
+    epoch: Id
+    known_epoch: Id = 0
+    known_generation: int = 0
+    complete: tuple[Id, ...] = ()
+    freed: tuple[Id, ...] = ()
+
+
 class Shard(FrozenModel):
     """A part of a shard group's data, stored on each of its owners.
 
@@ -322,6 +339,7 @@ class Shard(FrozenModel):
     last ``DROP SHARD`` has raised ``last_attempt``, 0 if there was none. ``former_owners``: the nodes that were removed
     as owners since that drop, and so may still have files. ``named_loss``: the time of the latest loss after which
     they were named as holders. ``damaged_holders``, ``salvaged_holders``: see `ReportDamagedLeftovers`.
+    ``restore_doubt`` stays after the owners have pulled, until the next loss.
     """
 
     id: Id
@@ -333,6 +351,7 @@ class Shard(FrozenModel):
     named_loss: int = 0
     damaged_holders: tuple[Id, ...] = ()
     salvaged_holders: tuple[Id, ...] = ()
+    restore_doubt: RestoreDoubt | None = None
 
     @cached_property
     def notices(self) -> tuple[str, ...]:
@@ -460,6 +479,7 @@ class EpochStart(FrozenModel):
 
     ``supersedes``: the epochs on other branches that were given up. ``highest_shard``: the counter of shard ids with
     which the epoch began. Unlike `ClusterRecord.ids_before_restore`, it stays if more ids are skipped later.
+    ``is_move``: the cluster has left another etcd, and has all its changes.
     """
 
     epoch: Id
@@ -468,6 +488,7 @@ class EpochStart(FrozenModel):
     began_at: int = 0
     supersedes: tuple[int, ...] = ()
     highest_shard: int = 0
+    is_move: bool = False
 
 
 class RestoreNotice(FrozenModel):

@@ -129,12 +129,13 @@ def begin_epoch(
     now: int,
     id_margin: int = ID_MARGIN,
     commits: int = 0,
+    is_move: bool = False,
 ) -> ClusterRecord:
     """The cluster record after a restore. The caller must set the id counters to its ``ids_before_restore``.
 
     ``cluster``, ``generation``: the restored state. ``epoch``: a new random number. ``known``: the ids and counters of
     the restored state, and all that is known of other states; the new epoch supersedes these. ``commits``: etcd's
-    version of ``state/generation`` before the commit that writes the record.
+    version of ``state/generation`` before the commit that writes the record. ``is_move``: see `EpochStart`.
 
     The cluster is held. An announcement of the restore ends, and the read-only flag is the operator's again.
     Raises `InvalidInput`.
@@ -151,6 +152,7 @@ def begin_epoch(
         began_at=now,
         supersedes=tuple(sorted(known.epochs - recorded)),
         highest_shard=counters["shard"],
+        is_move=is_move,
     )
     return cluster.model_copy(
         update={
@@ -180,6 +182,12 @@ class ClusterState(NamedTuple):
         notice = self.cluster.announced_restore
         return self.generation if notice is None else notice.restored_generation
 
+    def has_commit(self, epoch: int, generation: int) -> bool:
+        """Whether this commit has led to the state."""
+        reached = {start.parent: start.parent_generation for start in self.cluster.epochs}
+        reached[self.cluster.epoch] = self.data_generation
+        return reached.get(epoch, -1) >= generation
+
 
 class Ancestry(StrEnum):
     """How a state relates to another one."""
@@ -207,9 +215,7 @@ def compare_states(state: ClusterState, other: ClusterState) -> Ancestry:
 
 
 def _contains(state: ClusterState, other: ClusterState) -> bool:
-    reached = {start.parent: start.parent_generation for start in state.cluster.epochs}
-    reached[state.cluster.epoch] = state.data_generation
-    return reached.get(other.cluster.epoch, -1) >= other.data_generation
+    return state.has_commit(other.cluster.epoch, other.data_generation)
 
 
 def supersedes(cluster: ClusterRecord, other: ClusterRecord) -> bool:

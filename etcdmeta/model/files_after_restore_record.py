@@ -1,17 +1,33 @@
 """`FileReport`: the record in which a node lists its shard files after a restore."""
 
 from enum import StrEnum
+from functools import cached_property
 from typing import Annotated
 
-from etcdmeta.model.entities import KNOWN_FIRST, Id, Record
+from etcdmeta.model.entities import KNOWN_FIRST, FrozenModel, Id, Record
 
 
 class MergeState(StrEnum):
-    """Whether a node was asked to merge, and has answered."""
+    """Whether a node of 0.7.0 was asked to merge, and has answered."""
 
     NONE = ""
     REQUESTED = "requested"
     RUNNING = "running"
+
+
+class UnlistedRange(FrozenModel):
+    """A node has files of these ``shards``, which the restored metadata lacks. Their points are in this range of time.
+
+    ``policy_id`` is 0 if the metadata lacks their policy, too. Then the range applies to any policy with these names,
+    and without names to all policies.
+    """
+
+    policy_id: Id = 0
+    database: str = ""
+    policy: str = ""
+    start: int = 0
+    end: int = 0
+    shards: tuple[Id, ...] = ()
 
 
 class FileReport(Record):
@@ -20,7 +36,9 @@ class FileReport(Record):
     - ``shards``: all shards from that time of which the node has files.
     - ``kept``: those that it must not delete. ``released``: those that an operator has given up.
     - ``is_final``: made while the cluster was not held. Files of shards that the node loses later are not kept.
-    - ``failure``: why one of the `failed` steps failed.
+    - ``is_checked``: the node has first put the shards in doubt of which it knows more than the metadata, and has
+      listed the ``unlisted`` ranges. A node of 0.7.0 does neither.
+    - ``merge`` to ``failure``: only nodes of 0.7.0 use these fields.
 
     A report that would exceed the size of a record is stored packed, see `etcdmeta.records.packed_reports`.
     """
@@ -37,13 +55,26 @@ class FileReport(Record):
     failed_shards: tuple[int, ...] = ()
     failed_sources: tuple[int, ...] = ()
     failure: str = ""
+    is_checked: bool = False
+    unlisted: tuple[UnlistedRange, ...] = ()
 
-    @property
-    def merged(self) -> set[tuple[int, int]]:
-        """What the node has merged into its own files: (shard id, source node)."""
-        return set(zip(self.merged_shards, self.merged_sources, strict=False))
+    def has_files(self, shard_id: int) -> bool:
+        return shard_id in self._shard_ids
 
-    @property
-    def failed(self) -> set[tuple[int, int]]:
-        """What it could not merge since the last request."""
-        return set(zip(self.failed_shards, self.failed_sources, strict=False))
+    def has_released(self, shard_id: int) -> bool:
+        return shard_id in self._released_ids
+
+    @cached_property
+    def kept_unlisted(self) -> tuple[UnlistedRange, ...]:
+        """The ``unlisted`` ranges, without the shards that an operator has given up."""
+        kept = set(self.kept)
+        ranges = ((each, tuple(i for i in each.shards if i in kept)) for each in self.unlisted)
+        return tuple(each.model_copy(update={"shards": shard_ids}) for each, shard_ids in ranges if shard_ids)
+
+    @cached_property
+    def _shard_ids(self) -> frozenset[int]:
+        return frozenset(self.shards)
+
+    @cached_property
+    def _released_ids(self) -> frozenset[int]:
+        return frozenset(self.released)

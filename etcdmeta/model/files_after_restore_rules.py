@@ -1,4 +1,4 @@
-"""Which shard files the nodes keep after a restore, and which copies must still be merged.
+"""Which shard files the nodes keep after a restore, and whether the owners have pulled from them.
 
 Restored metadata does not know the shards that were created or moved after the backup. So the fact that a node is not
 an owner says nothing about its files from before the restore. Each node lists them in a `FileReport`.
@@ -6,18 +6,17 @@ an owner says nothing about its files from before the restore. Each node lists t
 
 from __future__ import annotations
 
-import math
-from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from etcdmeta.errors import ShardNotFound
+from etcdmeta.model.doubts import list_awaited_nodes
 from etcdmeta.model.entities import ShardOwner
-from etcdmeta.model.files_after_restore_record import FileReport, MergeState
+from etcdmeta.model.files_after_restore_record import FileReport
+from etcdmeta.model.holders import list_lacking_owners
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.model.states import SERVING_STATUSES, OwnerStatus
+from etcdmeta.model.states import SERVING_STATUSES
 from etcdmeta.model.tables import PolicyChildRow
 
 
@@ -107,45 +106,16 @@ def next_report(
     return report.model_copy(update={"shards": old, "kept": kept, "is_final": not cluster.held})
 
 
-# --- Merging
-
-
-class MergeStep(NamedTuple):
-    """The owner ``target`` adds the points that the node ``source`` has of a shard to its own."""
-
-    shard_id: int
-    source: int
-    target: int
-
-
-def merge_steps(snapshot: Snapshot) -> Iterator[MergeStep]:
-    """All steps of a merge, done or not: from each node that has reported files of a shard, to each other owner.
-
-    Failed owners are no targets: they copy from a serving owner before they serve again. Shards that were created
-    since the restore are left out: a file from before it with the same id has the points of another shard.
-    """
-    start = snapshot.cluster.epoch_start if snapshot.cluster else None
-    highest = start.highest_shard if start and start.highest_shard else math.inf
-    owners, sources = _Owners(snapshot), defaultdict(list)
-    for node in snapshot.nodes():
-        if report := snapshot.file_report(node.id):
-            kept = set(report.kept)
-            for shard_id in kept.union(report.shards):
-                if shard_id <= highest and (shard_id in kept or node.id in owners.of_live(shard_id)):
-                    sources[shard_id].append(node.id)
-    for shard_id, node_ids in sorted(sources.items(), reverse=True):  # the newest data first
-        for target, status in owners.of_live(shard_id).items():
-            if status in SERVING_STATUSES or status == OwnerStatus.COPYING:
-                yield from [MergeStep(shard_id, source, target) for source in node_ids if source != target]
+# --- The merge
 
 
 @dataclass(frozen=True)
 class MergeStatus:
-    """How far the merge is.
+    """How far the owners are with the pulls after a restore.
 
-    - ``done``, ``total``: steps. Each merges the files that one node has of one shard into one owner.
-    - ``problems``: by node id, why it does not take part or why a step of it failed.
-    - ``awaited``: the nodes that are expected to answer or to do further steps.
+    - ``done``, ``total``: the serving copies of the shards that the restore has put in doubt.
+    - ``problems``: by node id, why it does not report, give its points, or pull.
+    - ``awaited``: the nodes that are expected to report or to pull.
     """
 
     done: int
@@ -158,57 +128,15 @@ class MergeStatus:
         return self.done == self.total and not self.problems and not self.awaited
 
 
-def merge_status(snapshot: Snapshot, silent: Collection[int] = ()) -> MergeStatus:
-    """``silent``: nodes that have not answered in time."""
-    problems: dict[int, str] = {}
-    awaited: set[int] = set()
-    reports = {node.id: report for node in snapshot.nodes() if (report := snapshot.file_report(node.id))}
-    for node in snapshot.nodes():
-        if snapshot.is_live(node.id) is False:
-            problems[node.id] = "is down"
-        elif node.id in silent:
-            problems[node.id] = "did not answer"
-        elif node.id in reports and not node.uses_gate:
-            problems[node.id] = "does not use the gate"
-        elif not is_merging(snapshot, node.id):
-            awaited.add(node.id)
-    absent, done, total = {*problems, *awaited}, 0, 0
-    results = {node_id: (report.merged, report.failed) for node_id, report in reports.items()}
-    for shard_id, source, target in merge_steps(snapshot):
-        merged, failed = results.get(target, ((), ()))
-        total += 1
-        if (shard_id, source) in merged:
-            done += 1
-        elif (shard_id, source) in failed:
-            problems.setdefault(target, f"could not merge {reports[target].failure}")
-        elif target in reports and absent.isdisjoint((source, target)):
-            awaited.add(target)
-    return MergeStatus(done, total, dict(sorted(problems.items())), frozenset(awaited))
-
-
-def is_merging(snapshot: Snapshot, node_id: int) -> bool:
-    report = snapshot.file_report(node_id)
-    return report is not None and report.merge == MergeState.RUNNING and snapshot.is_live(node_id) is not False
-
-
 def unmerged_files(snapshot: Snapshot) -> dict[int, set[int]]:
-    """By node id, the kept shards whose files may have points that a serving owner lacks, or that nobody serves."""
-    merged = {node.id: report.merged for node in snapshot.nodes() if (report := snapshot.file_report(node.id))}
-    owners = _Owners(snapshot)
+    """By node id, the kept shards whose files may have points that an owner lacks, or that nobody serves."""
+    owners, is_waiting = _Owners(snapshot), bool(list_awaited_nodes(snapshot))
 
-    def is_merged(shard_id: int, source: int) -> bool:
-        serving = [node_id for node_id, status in owners.of(shard_id).items() if status in SERVING_STATUSES]
-        return bool(serving) and all((shard_id, source) in merged.get(node_id, ()) for node_id in serving)
+    def is_merged(shard_id: int, node_id: int) -> bool:
+        report = snapshot.file_report(node_id)
+        if is_waiting or report is None or not report.is_checked:
+            return False
+        is_served = any(status in SERVING_STATUSES for status in owners.of(shard_id).values())
+        return is_served and not list_lacking_owners(snapshot.shard(shard_id), node_id)
 
     return {n: {i for i in kept or () if not is_merged(i, n)} for n, kept in kept_files(snapshot).items()}
-
-
-def never_merged_files(snapshot: Snapshot) -> dict[int, set[int]]:
-    """By node id, the kept shards that no node has merged. No verification can bring their points to the owners.
-
-    Unlike `unmerged_files`, this does not depend on the present owners, because the points move with their shard.
-    """
-    kept = {node_id: shard_ids for node_id, shard_ids in kept_files(snapshot).items() if shard_ids}
-    reports = filter(None, (snapshot.file_report(node.id) for node in snapshot.nodes()))
-    merged = {step for report in reports for step in report.merged} if kept else set()
-    return {node_id: {i for i in shard_ids if (i, node_id) not in merged} for node_id, shard_ids in kept.items()}

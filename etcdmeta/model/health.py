@@ -510,8 +510,9 @@ class ShardStatusBuilder:
     def _build_owner(self, shard: Shard, owner: ShardOwner, unmatched: Unmatched) -> OwnerDetails:
         availability = self.availability.get(owner.node_id, NodeAvailability.GONE)
         capabilities = self._capabilities_of(owner.node_id)
-        pulls_from, awaits = self._find_doubt(shard, owner) or ((), ())
-        serves = owner.has_intact_copy and capabilities.serves_reads and not pulls_from
+        doubt = self._find_doubt(shard, owner) or Doubt((), ())
+        pulls_from, awaits = doubt.sources, doubt.absent
+        serves = owner.has_intact_copy and capabilities.serves_reads and not doubt.refuses
         progress, stalled = None, False
         if owner.status == OwnerStatus.COPYING:
             progress = _find_progress(self._reports, shard, owner)

@@ -1,4 +1,7 @@
-"""Which nodes may have points that the owners of a shard lack after a loss (schemas/README.md, "After a loss")."""
+"""Which nodes may have points that the owners of a shard lack after a loss or a restore.
+
+schemas/README.md has the rules, under "After a loss" and "Files after a restore".
+"""
 
 from __future__ import annotations
 
@@ -14,21 +17,39 @@ def find_last_loss(shard: Shard) -> int:
 
 def list_holders(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> list[int]:
     """The ids of the nodes from which the owner must still pull, unless an operator has given up their files."""
-    return [node_id for node_id in owner.holders if not _is_given_up(snapshot, shard, node_id)]
+    return [node_id for node_id in owner.holders if not is_given_up(snapshot, shard, node_id)]
 
 
 def list_possible_holders(snapshot: Snapshot, shard: Shard, node_id: int) -> list[int]:
     """What `list_holders` would return after a loss of this node's copy."""
     others = {*shard.former_owners, *(owner.node_id for owner in shard.owners)} - {node_id}
-    return sorted(other for other in others if not _is_given_up(snapshot, shard, other))
+    return sorted(other for other in others if not is_given_up(snapshot, shard, other))
 
 
-def _is_given_up(snapshot: Snapshot, shard: Shard, node_id: int) -> bool:
+def is_given_up(snapshot: Snapshot, shard: Shard, node_id: int) -> bool:
+    """Whether an operator has removed the node, or has discarded or released its files of the shard."""
     node = snapshot.find_node(node_id)
     if node is None or node.state == NodeState.REMOVED:
         return True
+    if (report := snapshot.file_report(node_id)) is not None and report.has_released(shard.id):
+        return True
     leftovers = snapshot.leftovers(node_id)
     return leftovers is not None and shard.id in leftovers.discarded
+
+
+def list_complete_holders(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> list[int]:
+    """The ids of the nodes from which one pull would give an owner that ``lacks_points`` all points."""
+    if (doubt := shard.restore_doubt) is None:
+        return []
+    damaged = {*shard.damaged_holders, *shard.salvaged_holders, *(o.node_id for o in shard.owners if o.damage)}
+
+    def has_lost_files(node_id: int) -> bool:
+        """A shard that nobody has written has no files. But this one had, if the owner has deleted some."""
+        report = snapshot.file_report(node_id)
+        return owner.node_id in doubt.freed and report is not None and not report.has_files(shard.id)
+
+    others = set(doubt.complete).difference(doubt.freed, damaged, [owner.node_id])
+    return sorted(i for i in others if not (is_given_up(snapshot, shard, i) or has_lost_files(i)))
 
 
 def list_lacking_owners(shard: Shard, holder_id: int) -> list[ShardOwner]:

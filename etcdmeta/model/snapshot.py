@@ -113,6 +113,7 @@ class Snapshot:
     """
 
     __slots__ = (
+        "_by_file_reports",
         "_by_sizes",
         "_cache",
         "_capabilities",
@@ -146,6 +147,7 @@ class Snapshot:
         self._capabilities: dict[int, NodeCapabilities] = {}
         self._by_sizes: dict[Hashable, Any] = {}
         """The results of `derive_from_sizes`."""
+        self._by_file_reports: dict[Hashable, Any] = {}
         self._least_group_sizes: dict[bytes, SizeTotal] = {}
         """By the stored value of the group, which contains its id."""
         self.cached_owner_counts: OwnerCounts | None = None
@@ -161,6 +163,8 @@ class Snapshot:
         old = self.tables
         if tables.groups is old.groups and tables.sizes is old.sizes and tables.databases is old.databases:
             new._by_sizes = self._by_sizes
+        if tables.file_reports is old.file_reports and tables.nodes is old.nodes and tables.cluster is old.cluster:
+            new._by_file_reports = self._by_file_reports
         # Each change of a group leaves an outdated entry, so the entries are given up when they outnumber the groups.
         if tables.sizes is old.sizes and len(self._least_group_sizes) <= 2 * len(tables.groups):
             new._least_group_sizes = self._least_group_sizes
@@ -773,6 +777,13 @@ class Snapshot:
         row = self.tables.file_reports.get(node_id)
         report = None if row is None else self.decode(FileReport, row, node_id)
         return report if report and self.cluster and report.epoch == self.cluster.epoch else None
+
+    def derive_from_file_reports(self, compute: Callable[[Snapshot], T]) -> T:
+        """The result of ``compute``, which following snapshots keep until a report, a node or the cluster changes."""
+        if compute not in self._by_file_reports:
+            self._by_file_reports[compute] = compute(self)
+        result: T = self._by_file_reports[compute]
+        return result
 
     def verification(self, node_id: int) -> Verification | None:
         """What the node has compared with other owners. None if its database cannot do that."""

@@ -40,6 +40,7 @@ from etcdmeta.model.entities import (
     OtherEtcdReport,
     ProbeReport,
     Record,
+    RestoreDoubt,
     RestoreNotice,
     RetentionPolicy,
     Shard,
@@ -49,7 +50,7 @@ from etcdmeta.model.entities import (
     Subscription,
     User,
 )
-from etcdmeta.model.files_after_restore_record import FileReport
+from etcdmeta.model.files_after_restore_record import FileReport, UnlistedRange
 from etcdmeta.model.jobs import JobRecord, JobRuns
 from etcdmeta.model.lazy_group import with_lazy_shards
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
@@ -248,6 +249,7 @@ _PARTS: dict[type[Message], type[FrozenModel]] = {
     pb.ProbeReport: ProbeReport,
     pb.OtherEtcdReport: OtherEtcdReport,
     pb.RestoreNotice: RestoreNotice,
+    pb.UnlistedRange: UnlistedRange,
     pb.LeftoverBatch: LeftoverBatch,
     pb.VerifiedSpan: VerifiedSpan,
     pb.Finding: Finding,
@@ -332,6 +334,8 @@ def _read_shard(s: pb.Shard) -> dict[str, Any]:
         fields["damaged_holders"] = tuple(s.damaged_holders)
     if s.salvaged_holders:
         fields["salvaged_holders"] = tuple(s.salvaged_holders)
+    if s.HasField("restore_doubt"):
+        fields["restore_doubt"] = _read_fields(s.restore_doubt, RestoreDoubt)
     return fields
 
 
@@ -355,6 +359,7 @@ def _read_owner(o: pb.ShardOwner) -> dict[str, Any]:
         "faulty_source": o.faulty_source,
         "healing_problem": o.healing_problem,
         "holders": tuple(o.holders[:]),
+        "lacks_points": o.lacks_points,
     }
 
 

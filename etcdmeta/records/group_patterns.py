@@ -20,8 +20,9 @@ def count_owners(values: Iterable[bytes]) -> Counter[int]:
 
 
 def has_holders(value: bytes) -> bool:
-    """Whether any owner in this group must still pull after a loss."""
-    return bool(NodeIdsView.FromString(value).shards.owners.holders)
+    """Whether any owner in this group must still pull after a loss or a restore."""
+    owners = NodeIdsView.FromString(value).shards.owners
+    return bool(owners.holders) or owners.lacks_points
 
 
 def names_holder(value: bytes, node_id: int) -> bool:
@@ -47,7 +48,8 @@ def read_group_patterns(value: bytes) -> GroupPatterns:
 def _plain_pattern(encoded: bytes) -> OwnerPattern:
     """Empty unless all owners are simply active."""
     owners = NodeIdsView.Shards.FromString(encoded).owners
-    return () if owners.statuses or owners.reasons or owners.damages or owners.holders else tuple(owners.node_ids[:])
+    is_peculiar = owners.statuses or owners.reasons or owners.damages or owners.holders or owners.lacks_points
+    return () if is_peculiar else tuple(owners.node_ids[:])
 
 
 def _pattern(shard: pb.Shard) -> OwnerPattern:
@@ -55,7 +57,7 @@ def _pattern(shard: pb.Shard) -> OwnerPattern:
 
 
 def _is_peculiar(o: pb.ShardOwner) -> bool:
-    return bool(o.status or o.reason or o.damage or o.holders)
+    return bool(o.status or o.reason or o.damage or o.holders or o.lacks_points)
 
 
 def _peculiarity(shard: pb.Shard, o: pb.ShardOwner) -> Hashable:
@@ -65,5 +67,7 @@ def _peculiarity(shard: pb.Shard, o: pb.ShardOwner) -> Hashable:
     missed_writes = o.HasField("catch_up_attempt") and o.catch_up_attempt == o.attempt
     failures = min(o.retries, MAX_FAILED_COPIES), o.faulty_source
     damage = o.damage, o.damage_accepted, o.healing_problem
-    holders = tuple(o.holders), tuple(shard.damaged_holders)
+    holders: Hashable = tuple(o.holders), tuple(shard.damaged_holders), o.lacks_points
+    if shard.HasField("restore_doubt") and (o.holders or o.lacks_points):
+        holders = shard.id  # A node's files can be released shard by shard.
     return o.status, o.reason, o.source, missed_writes, o.has_served, failures, damage, holders

@@ -6,7 +6,8 @@ import threading
 from collections.abc import Collection, Hashable
 from typing import NamedTuple
 
-from etcdmeta.model.entities import Shard, ShardGroup
+from etcdmeta.model.doubts import Doubt, find_doubt_after_loss
+from etcdmeta.model.entities import Shard, ShardGroup, ShardOwner
 from etcdmeta.model.holders import find_last_loss
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import find_start_count
@@ -128,9 +129,10 @@ class Doubts:
             self.uncommitted.add(pull)
             self._note_change()
 
-    def list_unpulled(self, snapshot: Snapshot, shard: Shard, holders: Collection[int]) -> tuple[int, ...]:
-        """Those of these holders from which the node's copy has not pulled yet."""
-        return tuple(i for i in holders if HolderPull.of(snapshot, shard, self._node_id, i) not in self.uncommitted)
+    def find_recorded(self, snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> Doubt | None:
+        """What is left of the doubt about the node's copy after a loss or a restore."""
+        pulled = [i for i in owner.holders if HolderPull.of(snapshot, shard, self._node_id, i) in self.uncommitted]
+        return find_doubt_after_loss(snapshot, shard, owner, pulled)
 
     def wait_for_change(self, changes: int, timeout: float) -> None:
         """Blocks while ``self.changes`` has this value."""

@@ -12,13 +12,24 @@ from etcdmeta import clock
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.doubts import ReportDoubts
 from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, ShardUnavailable, StoreClosed
-from etcdmeta.model.doubts import Doubt, find_doubt_after_loss, judge_doubt, list_sources
+from etcdmeta.model.doubts import (
+    Doubt,
+    find_doubt_after_loss,
+    find_stored_report,
+    is_unreported,
+    judge_doubt,
+    list_awaited_nodes,
+    list_sources,
+)
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.names import name_nodes
+from etcdmeta.model.restore_doubts import RESTORE_RULE
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.replication.doubts import Doubts
 from etcdmeta.replication.gate_file import GateFile
 from etcdmeta.replication.missing_disk import MissingDiskCheck
+from etcdmeta.replication.noting import Noting
+from etcdmeta.replication.shard_notes import ShardNotes
 from etcdmeta.replication.tickets import NO_REVISION, PULL_ANY_TOKEN, PULL_TOKEN, Ticket
 from etcdmeta.replication.write_notes import NOTE_SPAN, WriteNotes
 from etcdmeta.store import MetaStore
@@ -47,6 +58,8 @@ class GateDoubts:
         self._save = save
         self._now = store.internal.clock.now
         self._notes = WriteNotes(Path(file.path))
+        shard_notes = ShardNotes(file.path.with_name(f"{file.path.name}.shards"), file.find_disk_problem)
+        self.noting = Noting(store, node_id, shard_notes)
         self._disk = MissingDiskCheck(file.find_disk_problem, None)
         doubt_from, noted_from = file.times
         if noted_from is None:  # 0.7.0 has written the file, and keeps no notes.
@@ -91,15 +104,29 @@ class GateDoubts:
     def _find_refusal_after_loss(
         self, snapshot: Snapshot, shard: Shard, ticket: Ticket, *, is_export: bool
     ) -> ShardUnavailable | None:
+        if awaited := self._list_awaited(snapshot):
+            return self._refuse(shard.id, f"until the files of {name_nodes(awaited)} are reported", RESTORE_RULE)
         owner = shard.owner(self._node_id)
-        if owner is None or (doubt := find_doubt_after_loss(snapshot, shard, owner)) is None:
+        if owner is None or find_doubt_after_loss(snapshot, shard, owner) is None:
             return None
+        rule = _LOSS_RULE if shard.restore_doubt is None else RESTORE_RULE
         if ticket.token == PULL_TOKEN:
-            return self._refuse(shard.id, "so it ends the doubt of no other", _LOSS_RULE)
-        doubt = doubt._replace(sources=self.doubts.list_unpulled(snapshot, shard, doubt.sources))
-        if self._must_pull_first(ticket, doubt, is_export=is_export):
-            return self._refuse(shard.id, f"until it has pulled from {name_nodes(doubt.sources)}", _LOSS_RULE)
-        return None
+            return self._refuse(shard.id, "so it ends the doubt of no other", rule)
+        doubt = self.doubts.find_recorded(snapshot, shard, owner)
+        if doubt is None or not (doubt.is_binding or self._must_pull_first(ticket, doubt, is_export=is_export)):
+            return None
+        holders = doubt.sources or doubt.absent
+        detail = f"until it has pulled from {name_nodes(holders)}" if holders else "and no node has all its points"
+        return self._refuse(shard.id, detail, rule)
+
+    def _list_awaited(self, snapshot: Snapshot) -> list[int]:
+        """The metadata may be from before this node could report. Its own notes then know better."""
+        if snapshot.cluster is None or not snapshot.cluster.epochs:
+            return []
+        awaited, members = list_awaited_nodes(snapshot), self.noting.notes.members
+        if awaited or not is_unreported(snapshot, self._node_id):
+            return awaited
+        return [member.node_id for member in members if member.node_id == self._node_id and member.can_report]
 
     def may_wait(self, snapshot: Snapshot, shard_id: int) -> bool:
         """Whether a refused read would find no other owner. Most doubts end within a moment."""
@@ -140,7 +167,9 @@ class GateDoubts:
         log.warning("node %d serves its copies, although they are in doubt: it has no Copying to pull", self._node_id)
         while not attended.is_set():
             try:
-                self._store.execute(ReportDoubts(node_id=self._node_id))
+                # A report would say that the node pulls, and that it must be awaited after a restore.
+                if find_stored_report(self._store.read_consistent(), self._node_id) is not None:
+                    self._store.execute(ReportDoubts(node_id=self._node_id))
                 self._save(doubt_from=None)
                 return
             except StoreClosed:
@@ -174,6 +203,7 @@ class GateDoubts:
     def note_write(self, shard_id: int) -> None:
         now = self._now()
         self._disk.require_disk()
+        self.noting.note_owned(shard_id)
         try:
             self._notes.add(shard_id, now)
         except OSError:

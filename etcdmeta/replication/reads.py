@@ -15,7 +15,8 @@ from etcdmeta.commands.base import require_readable_range
 from etcdmeta.errors import InvalidTime, ShardUnavailable, Unavailable, WaitTimedOut
 from etcdmeta.model.capabilities import ReadOrder
 from etcdmeta.model.doubts import find_report, list_sources, must_pull_first
-from etcdmeta.model.entities import Shard, ShardGroup
+from etcdmeta.model.entities import Shard, ShardGroup, ShardOwner
+from etcdmeta.model.restore_doubts import RESTORE_RULE, is_merging, is_settled, require_listed, require_reports
 from etcdmeta.model.routing import AnySeries, to_series_hashes
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.starts_record import DoubtReport
@@ -140,7 +141,8 @@ class ShardFinder:
                 node_ids = tuple({owner.node_id for shard in group.shards for owner in shard.owners})
                 choices = tuple(_find_choices(snapshot, group, shard, facts_of) for shard in group.shards)
                 known = _KnownGroup(group, node_ids, basis_of(node_ids), choices)
-                self._remember((group.id, consistent), known)
+                if not any(is_merging(snapshot, shard) for shard in group.shards):  # That depends on further nodes.
+                    self._remember((group.id, consistent), known)
             # `random.choice` would take three times as long.
             reads += [choices[int(random.random() * len(choices))] for choices in known.choices]
         return reads
@@ -160,6 +162,17 @@ def _without_revision(owner: Destination) -> Destination:
 
 
 def find_groups(snapshot: Snapshot, database: str, policy: str, start: AnyTime, end: AnyTime) -> list[ShardGroup]:
+    """The groups that a read must ask. Raises `ShardUnavailable` if others may have points, after a restore."""
+    groups = find_listed_groups(snapshot, database, policy, start, end)
+    if not is_settled(snapshot):
+        require_reports(snapshot)
+        require_listed(snapshot, snapshot.policy(database, policy), to_time(start), to_time(end))
+    return groups
+
+
+def find_listed_groups(
+    snapshot: Snapshot, database: str, policy: str, start: AnyTime, end: AnyTime
+) -> list[ShardGroup]:
     """The groups that may have points with ``start <= time < end``, in the order of their starts."""
     low, high = to_time(start), to_time(end)
     if low > high:
@@ -231,11 +244,15 @@ def _find_choices(
             rule="a read without this shard would be incomplete",
             remedy=f"`etcdmeta shard explain {shard.id}` shows what it needs",
         )
+    if shard.restore_doubt is not None:
+        owners = _leave_out_short_owners(snapshot, shard, owners)
     by_rank: defaultdict[_Rank, list[Destination]] = defaultdict(list)
     for owner in owners:
         facts = facts_of(owner.node_id)
         rank = facts.rank._replace(is_damaged=True) if owner.damage else facts.rank
-        if (facts.doubts is not None or owner.holders) and must_pull_first(snapshot, shard, owner):
+        if (facts.doubts is not None or owner.holders or owner.lacks_points) and must_pull_first(
+            snapshot, shard, owner
+        ):
             rank = rank._replace(order=ReadOrder.LAST)  # Its report may be behind, so it is still worth a try.
         returns = (facts_of(other.node_id).return_revision for other in shard.owners if other is not owner)
         demanded_revision = max(facts.demanded_revision, *returns, 0)
@@ -244,6 +261,19 @@ def _find_choices(
     for rank in sorted(by_rank):
         orders = [better + equals for better in orders for equals in _fair_orders(by_rank[rank])]
     return tuple([ShardRead(group, shard, order) for order in orders])
+
+
+def _leave_out_short_owners(snapshot: Snapshot, shard: Shard, owners: Sequence[ShardOwner]) -> tuple[ShardOwner, ...]:
+    """A gate that knows no doubt would answer before it has pulled. Raises `ShardUnavailable` if no owner is left."""
+    left = tuple(o for o in owners if find_report(snapshot, o.node_id) or not must_pull_first(snapshot, shard, o))
+    if not left:
+        raise ShardUnavailable(
+            f"shard {shard.id} is in doubt, until its owners have pulled",
+            value=shard.id,
+            rule=RESTORE_RULE,
+            remedy=f"try again; see `etcdmeta shard explain {shard.id}`",
+        )
+    return left
 
 
 def _fair_orders(equals: Sequence[Destination]) -> Iterable[tuple[Destination, ...]]:

@@ -6,8 +6,9 @@ import time
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from etcdmeta.model.files_after_restore_rules import kept_files, merge_status, unmerged_files
+from etcdmeta.model.files_after_restore_rules import kept_files, unmerged_files
 from etcdmeta.model.leftover_files_rules import find_last_copies
+from etcdmeta.model.merge_status import merge_status
 from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot

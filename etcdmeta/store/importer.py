@@ -483,9 +483,10 @@ class _ImportedRecords:
             shard.id = self._shards.get(shard.id, shard.id)
             if not shard.owners and NO_OWNER in self._nodes:
                 shard.owners.add(node_id=NO_OWNER)
-            for name in ("former_owners", "damaged_holders", "salvaged_holders"):
+            for name in ("former_owners", "damaged_holders", "salvaged_holders", "restore_doubt"):
                 shard.ClearField(name)  # A node that has such files tells the new cluster itself.
             for owner in shard.owners:
+                owner.lacks_points = False
                 if owner.holders:
                     owner.holders[:] = [self._nodes[node_id] for node_id in owner.holders if node_id in self._nodes]
                 owner.node_id = self._nodes[owner.node_id]

@@ -212,9 +212,9 @@ class MapDoubts:
                 doubt = judge_doubt(snapshot, found[1], self._node_id, copy.pulled)
                 must_pull[copy.shard_id] = bool(doubt and doubt.sources)
         for shard, owner in self._with_holders.find(snapshot):
-            if doubt := find_doubt_after_loss(snapshot, shard, owner):
-                has_unpulled = bool(doubts.list_unpulled(snapshot, shard, doubt.sources))
-                must_pull[shard.id] = has_unpulled or must_pull.get(shard.id, False)
+            if find_doubt_after_loss(snapshot, shard, owner):
+                left = doubts.find_recorded(snapshot, shard, owner)
+                must_pull[shard.id] = (left is not None and left.refuses) or must_pull.get(shard.id, False)
         return pb.Doubts(
             must_pull=[shard_id for shard_id, must in must_pull.items() if must],
             may_serve=[shard_id for shard_id, must in must_pull.items() if not must],

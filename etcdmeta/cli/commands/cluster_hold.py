@@ -23,7 +23,8 @@ from etcdmeta.commands.base import Command
 from etcdmeta.commands.hold import ReleaseFiles
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles
 from etcdmeta.copies.merging import PATIENCE_SECONDS, merge_copies, require_mergeable
-from etcdmeta.model.files_after_restore_rules import merge_status, was_restored
+from etcdmeta.model.files_after_restore_rules import was_restored
+from etcdmeta.model.merge_status import merge_status
 from etcdmeta.model.names import pluralize
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.hold_notices import advise_on_hold

@@ -44,20 +44,22 @@ class Cluster(_message.Message):
     def __init__(self, cluster_id: _Optional[int] = ..., epoch: _Optional[int] = ..., oldest_reader: _Optional[int] = ..., oldest_writer: _Optional[int] = ..., generation_base: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., read_only: _Optional[bool] = ..., epochs: _Optional[_Iterable[_Union[EpochStart, _Mapping]]] = ..., restore_notice: _Optional[_Union[RestoreNotice, _Mapping]] = ..., held: _Optional[bool] = ..., ids_before_restore: _Optional[_Mapping[str, int]] = ..., ledger_lost_at: _Optional[int] = ..., had_admin: _Optional[bool] = ...) -> None: ...
 
 class EpochStart(_message.Message):
-    __slots__ = ("epoch", "parent", "parent_generation", "began_at", "supersedes", "highest_shard")
+    __slots__ = ("epoch", "parent", "parent_generation", "began_at", "supersedes", "highest_shard", "is_move")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     PARENT_FIELD_NUMBER: _ClassVar[int]
     PARENT_GENERATION_FIELD_NUMBER: _ClassVar[int]
     BEGAN_AT_FIELD_NUMBER: _ClassVar[int]
     SUPERSEDES_FIELD_NUMBER: _ClassVar[int]
     HIGHEST_SHARD_FIELD_NUMBER: _ClassVar[int]
+    IS_MOVE_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     parent: int
     parent_generation: int
     began_at: int
     supersedes: _containers.RepeatedScalarFieldContainer[int]
     highest_shard: int
-    def __init__(self, epoch: _Optional[int] = ..., parent: _Optional[int] = ..., parent_generation: _Optional[int] = ..., began_at: _Optional[int] = ..., supersedes: _Optional[_Iterable[int]] = ..., highest_shard: _Optional[int] = ...) -> None: ...
+    is_move: bool
+    def __init__(self, epoch: _Optional[int] = ..., parent: _Optional[int] = ..., parent_generation: _Optional[int] = ..., began_at: _Optional[int] = ..., supersedes: _Optional[_Iterable[int]] = ..., highest_shard: _Optional[int] = ..., is_move: _Optional[bool] = ...) -> None: ...
 
 class RestoreNotice(_message.Message):
     __slots__ = ("epoch", "restored_generation", "lost_generation", "lost_epochs", "noticed_at", "was_read_only")
@@ -140,7 +142,7 @@ class Node(_message.Message):
     def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: _Optional[bool] = ..., joined_at: _Optional[int] = ..., down_since: _Optional[int] = ..., uses_gate: _Optional[bool] = ..., agent_labels: _Optional[_Mapping[str, str]] = ..., copies_failed_at: _Optional[int] = ..., maintenance_until: _Optional[int] = ..., maintenance_reason: _Optional[str] = ..., weight: _Optional[float] = ..., agent_weight: _Optional[float] = ..., runs_no_queries: _Optional[bool] = ...) -> None: ...
 
 class FileReport(_message.Message):
-    __slots__ = ("epoch", "shards", "kept", "released", "is_final", "merge", "merged_shards", "merged_sources", "failed_shards", "failed_sources", "failure", "packed")
+    __slots__ = ("epoch", "shards", "kept", "released", "is_final", "merge", "merged_shards", "merged_sources", "failed_shards", "failed_sources", "failure", "packed", "is_checked", "unlisted")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     KEPT_FIELD_NUMBER: _ClassVar[int]
@@ -153,6 +155,8 @@ class FileReport(_message.Message):
     FAILED_SOURCES_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
+    IS_CHECKED_FIELD_NUMBER: _ClassVar[int]
+    UNLISTED_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     shards: _containers.RepeatedScalarFieldContainer[int]
     kept: _containers.RepeatedScalarFieldContainer[int]
@@ -165,7 +169,25 @@ class FileReport(_message.Message):
     failed_sources: _containers.RepeatedScalarFieldContainer[int]
     failure: str
     packed: bytes
-    def __init__(self, epoch: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., kept: _Optional[_Iterable[int]] = ..., released: _Optional[_Iterable[int]] = ..., is_final: _Optional[bool] = ..., merge: _Optional[str] = ..., merged_shards: _Optional[_Iterable[int]] = ..., merged_sources: _Optional[_Iterable[int]] = ..., failed_shards: _Optional[_Iterable[int]] = ..., failed_sources: _Optional[_Iterable[int]] = ..., failure: _Optional[str] = ..., packed: _Optional[bytes] = ...) -> None: ...
+    is_checked: bool
+    unlisted: _containers.RepeatedCompositeFieldContainer[UnlistedRange]
+    def __init__(self, epoch: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., kept: _Optional[_Iterable[int]] = ..., released: _Optional[_Iterable[int]] = ..., is_final: _Optional[bool] = ..., merge: _Optional[str] = ..., merged_shards: _Optional[_Iterable[int]] = ..., merged_sources: _Optional[_Iterable[int]] = ..., failed_shards: _Optional[_Iterable[int]] = ..., failed_sources: _Optional[_Iterable[int]] = ..., failure: _Optional[str] = ..., packed: _Optional[bytes] = ..., is_checked: _Optional[bool] = ..., unlisted: _Optional[_Iterable[_Union[UnlistedRange, _Mapping]]] = ...) -> None: ...
+
+class UnlistedRange(_message.Message):
+    __slots__ = ("policy_id", "database", "policy", "start", "end", "shards")
+    POLICY_ID_FIELD_NUMBER: _ClassVar[int]
+    DATABASE_FIELD_NUMBER: _ClassVar[int]
+    POLICY_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    policy_id: int
+    database: bytes
+    policy: bytes
+    start: int
+    end: int
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, policy_id: _Optional[int] = ..., database: _Optional[bytes] = ..., policy: _Optional[bytes] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PackedLists(_message.Message):
     __slots__ = ("ids", "steps", "epoch", "shards", "kept", "released")
@@ -466,7 +488,7 @@ class ShardGroup(_message.Message):
     def __init__(self, id: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., deleted_at: _Optional[int] = ..., truncated_at: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., exceeded_max_size: _Optional[int] = ...) -> None: ...
 
 class Shard(_message.Message):
-    __slots__ = ("id", "owners", "last_attempt", "data_losses", "drop_attempt", "former_owners", "named_loss", "damaged_holders", "salvaged_holders")
+    __slots__ = ("id", "owners", "last_attempt", "data_losses", "drop_attempt", "former_owners", "named_loss", "damaged_holders", "salvaged_holders", "restore_doubt")
     ID_FIELD_NUMBER: _ClassVar[int]
     OWNERS_FIELD_NUMBER: _ClassVar[int]
     LAST_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
@@ -476,6 +498,7 @@ class Shard(_message.Message):
     NAMED_LOSS_FIELD_NUMBER: _ClassVar[int]
     DAMAGED_HOLDERS_FIELD_NUMBER: _ClassVar[int]
     SALVAGED_HOLDERS_FIELD_NUMBER: _ClassVar[int]
+    RESTORE_DOUBT_FIELD_NUMBER: _ClassVar[int]
     id: int
     owners: _containers.RepeatedCompositeFieldContainer[ShardOwner]
     last_attempt: int
@@ -485,7 +508,22 @@ class Shard(_message.Message):
     named_loss: int
     damaged_holders: _containers.RepeatedScalarFieldContainer[int]
     salvaged_holders: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, id: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[ShardOwner, _Mapping]]] = ..., last_attempt: _Optional[int] = ..., data_losses: _Optional[_Iterable[_Union[DataLoss, _Mapping]]] = ..., drop_attempt: _Optional[int] = ..., former_owners: _Optional[_Iterable[int]] = ..., named_loss: _Optional[int] = ..., damaged_holders: _Optional[_Iterable[int]] = ..., salvaged_holders: _Optional[_Iterable[int]] = ...) -> None: ...
+    restore_doubt: RestoreDoubt
+    def __init__(self, id: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[ShardOwner, _Mapping]]] = ..., last_attempt: _Optional[int] = ..., data_losses: _Optional[_Iterable[_Union[DataLoss, _Mapping]]] = ..., drop_attempt: _Optional[int] = ..., former_owners: _Optional[_Iterable[int]] = ..., named_loss: _Optional[int] = ..., damaged_holders: _Optional[_Iterable[int]] = ..., salvaged_holders: _Optional[_Iterable[int]] = ..., restore_doubt: _Optional[_Union[RestoreDoubt, _Mapping]] = ...) -> None: ...
+
+class RestoreDoubt(_message.Message):
+    __slots__ = ("epoch", "known_epoch", "known_generation", "complete", "freed")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_GENERATION_FIELD_NUMBER: _ClassVar[int]
+    COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    FREED_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    known_epoch: int
+    known_generation: int
+    complete: _containers.RepeatedScalarFieldContainer[int]
+    freed: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, epoch: _Optional[int] = ..., known_epoch: _Optional[int] = ..., known_generation: _Optional[int] = ..., complete: _Optional[_Iterable[int]] = ..., freed: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class DataLoss(_message.Message):
     __slots__ = ("time", "node_id", "cause")
@@ -498,7 +536,7 @@ class DataLoss(_message.Message):
     def __init__(self, time: _Optional[int] = ..., node_id: _Optional[int] = ..., cause: _Optional[str] = ...) -> None: ...
 
 class ShardOwner(_message.Message):
-    __slots__ = ("node_id", "status", "source", "attempt", "since", "reason", "catch_up_attempt", "has_served", "retries", "damage", "damage_accepted", "faulty_source", "healing_problem", "holders")
+    __slots__ = ("node_id", "status", "source", "attempt", "since", "reason", "catch_up_attempt", "has_served", "retries", "damage", "damage_accepted", "faulty_source", "healing_problem", "holders", "lacks_points")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
@@ -513,6 +551,7 @@ class ShardOwner(_message.Message):
     FAULTY_SOURCE_FIELD_NUMBER: _ClassVar[int]
     HEALING_PROBLEM_FIELD_NUMBER: _ClassVar[int]
     HOLDERS_FIELD_NUMBER: _ClassVar[int]
+    LACKS_POINTS_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     status: str
     source: int
@@ -527,7 +566,8 @@ class ShardOwner(_message.Message):
     faulty_source: int
     healing_problem: str
     holders: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., source: _Optional[int] = ..., attempt: _Optional[int] = ..., since: _Optional[int] = ..., reason: _Optional[str] = ..., catch_up_attempt: _Optional[int] = ..., has_served: _Optional[bool] = ..., retries: _Optional[int] = ..., damage: _Optional[str] = ..., damage_accepted: _Optional[bool] = ..., faulty_source: _Optional[int] = ..., healing_problem: _Optional[str] = ..., holders: _Optional[_Iterable[int]] = ...) -> None: ...
+    lacks_points: bool
+    def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., source: _Optional[int] = ..., attempt: _Optional[int] = ..., since: _Optional[int] = ..., reason: _Optional[str] = ..., catch_up_attempt: _Optional[int] = ..., has_served: _Optional[bool] = ..., retries: _Optional[int] = ..., damage: _Optional[str] = ..., damage_accepted: _Optional[bool] = ..., faulty_source: _Optional[int] = ..., healing_problem: _Optional[str] = ..., holders: _Optional[_Iterable[int]] = ..., lacks_points: _Optional[bool] = ...) -> None: ...
 
 class ContinuousQuery(_message.Message):
     __slots__ = ("name", "query", "place")

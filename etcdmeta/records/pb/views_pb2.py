@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x65tcdmeta/v1/views.proto\x12\x0b\x65tcdmeta.v1\"\xce\x01\n\nOwnersView\x12-\n\x06shards\x18\x06 \x03(\x0b\x32\x1d.etcdmeta.v1.OwnersView.Shard\x1aY\n\x05Owner\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x0e\n\x06status\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x0e\n\x06\x64\x61mage\x18\n \x01(\t\x12\x0f\n\x07holders\x18\x0e \x03(\x04\x1a\x36\n\x05Shard\x12-\n\x06owners\x18\x02 \x03(\x0b\x32\x1d.etcdmeta.v1.OwnersView.Owner\"#\n\x11\x45ncodedShardsView\x12\x0e\n\x06shards\x18\x06 \x03(\x0c\"\x9a\x01\n\x0cShardIdsView\x12\n\n\x02id\x18\x01 \x01(\x04\x12\r\n\x05start\x18\x02 \x01(\x03\x12\x17\n\ndeleted_at\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\x30\n\x06shards\x18\x06 \x01(\x0b\x32 .etcdmeta.v1.ShardIdsView.Shards\x1a\x15\n\x06Shards\x12\x0b\n\x03ids\x18\x01 \x03(\x04\x42\r\n\x0b_deleted_at\"\xda\x01\n\x0bNodeIdsView\x12/\n\x06shards\x18\x06 \x01(\x0b\x32\x1f.etcdmeta.v1.NodeIdsView.Shards\x1a_\n\x06Owners\x12\x10\n\x08node_ids\x18\x01 \x03(\x04\x12\x10\n\x08statuses\x18\x02 \x03(\x0c\x12\x0f\n\x07reasons\x18\x06 \x03(\x0c\x12\x0f\n\x07\x64\x61mages\x18\n \x03(\x0c\x12\x0f\n\x07holders\x18\x0e \x03(\x04\x1a\x39\n\x06Shards\x12/\n\x06owners\x18\x02 \x01(\x0b\x32\x1f.etcdmeta.v1.NodeIdsView.OwnersB\x18Z\x16\x65tcdmeta/v1;etcdmetav1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x65tcdmeta/v1/views.proto\x12\x0b\x65tcdmeta.v1\"\xe4\x01\n\nOwnersView\x12-\n\x06shards\x18\x06 \x03(\x0b\x32\x1d.etcdmeta.v1.OwnersView.Shard\x1ao\n\x05Owner\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x0e\n\x06status\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x0e\n\x06\x64\x61mage\x18\n \x01(\t\x12\x0f\n\x07holders\x18\x0e \x03(\x04\x12\x14\n\x0clacks_points\x18\x0f \x01(\x08\x1a\x36\n\x05Shard\x12-\n\x06owners\x18\x02 \x03(\x0b\x32\x1d.etcdmeta.v1.OwnersView.Owner\"#\n\x11\x45ncodedShardsView\x12\x0e\n\x06shards\x18\x06 \x03(\x0c\"\x9a\x01\n\x0cShardIdsView\x12\n\n\x02id\x18\x01 \x01(\x04\x12\r\n\x05start\x18\x02 \x01(\x03\x12\x17\n\ndeleted_at\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\x30\n\x06shards\x18\x06 \x01(\x0b\x32 .etcdmeta.v1.ShardIdsView.Shards\x1a\x15\n\x06Shards\x12\x0b\n\x03ids\x18\x01 \x03(\x04\x42\r\n\x0b_deleted_at\"\xf0\x01\n\x0bNodeIdsView\x12/\n\x06shards\x18\x06 \x01(\x0b\x32\x1f.etcdmeta.v1.NodeIdsView.Shards\x1au\n\x06Owners\x12\x10\n\x08node_ids\x18\x01 \x03(\x04\x12\x10\n\x08statuses\x18\x02 \x03(\x0c\x12\x0f\n\x07reasons\x18\x06 \x03(\x0c\x12\x0f\n\x07\x64\x61mages\x18\n \x03(\x0c\x12\x0f\n\x07holders\x18\x0e \x03(\x04\x12\x14\n\x0clacks_points\x18\x0f \x01(\x08\x1a\x39\n\x06Shards\x12/\n\x06owners\x18\x02 \x01(\x0b\x32\x1f.etcdmeta.v1.NodeIdsView.OwnersB\x18Z\x16\x65tcdmeta/v1;etcdmetav1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,21 +33,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\026etcdmeta/v1;etcdmetav1'
   _globals['_OWNERSVIEW']._serialized_start=41
-  _globals['_OWNERSVIEW']._serialized_end=247
+  _globals['_OWNERSVIEW']._serialized_end=269
   _globals['_OWNERSVIEW_OWNER']._serialized_start=102
-  _globals['_OWNERSVIEW_OWNER']._serialized_end=191
-  _globals['_OWNERSVIEW_SHARD']._serialized_start=193
-  _globals['_OWNERSVIEW_SHARD']._serialized_end=247
-  _globals['_ENCODEDSHARDSVIEW']._serialized_start=249
-  _globals['_ENCODEDSHARDSVIEW']._serialized_end=284
-  _globals['_SHARDIDSVIEW']._serialized_start=287
-  _globals['_SHARDIDSVIEW']._serialized_end=441
-  _globals['_SHARDIDSVIEW_SHARDS']._serialized_start=405
-  _globals['_SHARDIDSVIEW_SHARDS']._serialized_end=426
-  _globals['_NODEIDSVIEW']._serialized_start=444
-  _globals['_NODEIDSVIEW']._serialized_end=662
-  _globals['_NODEIDSVIEW_OWNERS']._serialized_start=508
-  _globals['_NODEIDSVIEW_OWNERS']._serialized_end=603
-  _globals['_NODEIDSVIEW_SHARDS']._serialized_start=605
-  _globals['_NODEIDSVIEW_SHARDS']._serialized_end=662
+  _globals['_OWNERSVIEW_OWNER']._serialized_end=213
+  _globals['_OWNERSVIEW_SHARD']._serialized_start=215
+  _globals['_OWNERSVIEW_SHARD']._serialized_end=269
+  _globals['_ENCODEDSHARDSVIEW']._serialized_start=271
+  _globals['_ENCODEDSHARDSVIEW']._serialized_end=306
+  _globals['_SHARDIDSVIEW']._serialized_start=309
+  _globals['_SHARDIDSVIEW']._serialized_end=463
+  _globals['_SHARDIDSVIEW_SHARDS']._serialized_start=427
+  _globals['_SHARDIDSVIEW_SHARDS']._serialized_end=448
+  _globals['_NODEIDSVIEW']._serialized_start=466
+  _globals['_NODEIDSVIEW']._serialized_end=706
+  _globals['_NODEIDSVIEW_OWNERS']._serialized_start=530
+  _globals['_NODEIDSVIEW_OWNERS']._serialized_end=647
+  _globals['_NODEIDSVIEW_SHARDS']._serialized_start=649
+  _globals['_NODEIDSVIEW_SHARDS']._serialized_end=706
 # @@protoc_insertion_point(module_scope)

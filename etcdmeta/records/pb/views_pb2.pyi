@@ -9,18 +9,20 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class OwnersView(_message.Message):
     __slots__ = ("shards",)
     class Owner(_message.Message):
-        __slots__ = ("node_id", "status", "reason", "damage", "holders")
+        __slots__ = ("node_id", "status", "reason", "damage", "holders", "lacks_points")
         NODE_ID_FIELD_NUMBER: _ClassVar[int]
         STATUS_FIELD_NUMBER: _ClassVar[int]
         REASON_FIELD_NUMBER: _ClassVar[int]
         DAMAGE_FIELD_NUMBER: _ClassVar[int]
         HOLDERS_FIELD_NUMBER: _ClassVar[int]
+        LACKS_POINTS_FIELD_NUMBER: _ClassVar[int]
         node_id: int
         status: str
         reason: str
         damage: str
         holders: _containers.RepeatedScalarFieldContainer[int]
-        def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., reason: _Optional[str] = ..., damage: _Optional[str] = ..., holders: _Optional[_Iterable[int]] = ...) -> None: ...
+        lacks_points: bool
+        def __init__(self, node_id: _Optional[int] = ..., status: _Optional[str] = ..., reason: _Optional[str] = ..., damage: _Optional[str] = ..., holders: _Optional[_Iterable[int]] = ..., lacks_points: _Optional[bool] = ...) -> None: ...
     class Shard(_message.Message):
         __slots__ = ("owners",)
         OWNERS_FIELD_NUMBER: _ClassVar[int]
@@ -56,18 +58,20 @@ class ShardIdsView(_message.Message):
 class NodeIdsView(_message.Message):
     __slots__ = ("shards",)
     class Owners(_message.Message):
-        __slots__ = ("node_ids", "statuses", "reasons", "damages", "holders")
+        __slots__ = ("node_ids", "statuses", "reasons", "damages", "holders", "lacks_points")
         NODE_IDS_FIELD_NUMBER: _ClassVar[int]
         STATUSES_FIELD_NUMBER: _ClassVar[int]
         REASONS_FIELD_NUMBER: _ClassVar[int]
         DAMAGES_FIELD_NUMBER: _ClassVar[int]
         HOLDERS_FIELD_NUMBER: _ClassVar[int]
+        LACKS_POINTS_FIELD_NUMBER: _ClassVar[int]
         node_ids: _containers.RepeatedScalarFieldContainer[int]
         statuses: _containers.RepeatedScalarFieldContainer[bytes]
         reasons: _containers.RepeatedScalarFieldContainer[bytes]
         damages: _containers.RepeatedScalarFieldContainer[bytes]
         holders: _containers.RepeatedScalarFieldContainer[int]
-        def __init__(self, node_ids: _Optional[_Iterable[int]] = ..., statuses: _Optional[_Iterable[bytes]] = ..., reasons: _Optional[_Iterable[bytes]] = ..., damages: _Optional[_Iterable[bytes]] = ..., holders: _Optional[_Iterable[int]] = ...) -> None: ...
+        lacks_points: bool
+        def __init__(self, node_ids: _Optional[_Iterable[int]] = ..., statuses: _Optional[_Iterable[bytes]] = ..., reasons: _Optional[_Iterable[bytes]] = ..., damages: _Optional[_Iterable[bytes]] = ..., holders: _Optional[_Iterable[int]] = ..., lacks_points: _Optional[bool] = ...) -> None: ...
     class Shards(_message.Message):
         __slots__ = ("owners",)
         OWNERS_FIELD_NUMBER: _ClassVar[int]

@@ -7,11 +7,12 @@ from dataclasses import dataclass
 from etcdmeta.commands.base import require_readable_range
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.names import pluralize
+from etcdmeta.model.restore_doubts import require_reports
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import YEAR_1971
 from etcdmeta.node.data.selection import Selection, check_selection
 from etcdmeta.records import keys
-from etcdmeta.replication.reads import ShardFinder, ShardRead, has_group_before_1971
+from etcdmeta.replication.reads import ShardFinder, ShardRead, find_listed_groups, has_group_before_1971
 from etcdmeta.replication.sends import check_min_copies, check_positive
 
 
@@ -46,8 +47,9 @@ class DeletionRequest:
         """Those that a read would ask, which include the shards of truncated groups."""
         if self.policy is None and self.start <= self.end <= YEAR_1971 and not has_group_before_1971(policy):
             return []  # A read would doubt the unit of these times, but they may be meant for another policy.
-        finder = ShardFinder(local_node=None)
-        shards = finder.find(snapshot, self.database, policy.name, self.start, self.end, self.selection.series)
+        require_reports(snapshot)
+        groups = find_listed_groups(snapshot, self.database, policy.name, self.start, self.end)
+        shards = ShardFinder(local_node=None).find_in_groups(snapshot, groups, self.selection.series, consistent=False)
         named = self.min_copies or 0
         if named > policy.replicas and any(len(each.shard.owners) < named for each in shards):
             replicas = pluralize(policy.replicas, "replica")

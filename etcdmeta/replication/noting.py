@@ -1,0 +1,175 @@
+"""`Noting`: when a node's notes follow the metadata, and when they must keep what a restore has lost."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+
+from etcdmeta.cache.state import FollowerState
+from etcdmeta.model.changed_groups import find_changed_groups
+from etcdmeta.model.doubts import find_stored_report, list_awaited_nodes
+from etcdmeta.model.epochs import ClusterState
+from etcdmeta.model.restore_doubts import is_merging
+from etcdmeta.model.shard_notes import Commit, Member, ShardNote
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.tables import Tables
+from etcdmeta.records.group_parts import read_shard_ids
+from etcdmeta.records.group_patterns import has_holders
+from etcdmeta.replication.shard_notes import ShardNotes, read_note, read_notes
+from etcdmeta.store import MetaStore
+
+
+def is_check_due(snapshot: Snapshot, node_id: int) -> bool:
+    """Whether the node must still compare its notes with restored metadata."""
+    if snapshot.cluster is None or snapshot.cluster.epoch_start is None:
+        return False
+    report = snapshot.file_report(node_id)
+    return report is None or not report.is_checked
+
+
+class Noting:
+    """Changes the `ShardNotes` of a node. All methods block. Only one thread may `follow`."""
+
+    def __init__(self, store: MetaStore, node_id: int, notes: ShardNotes) -> None:
+        self.notes = notes
+        self.has_open_work = True
+        """Whether `follow` has something to do even if no group or node changes."""
+        self._store = store
+        self._node_id = node_id
+        self._followed: Snapshot | None = None
+        self._held_back: set[int] = set()
+        """The groups with notes that are later than the metadata."""
+
+    def note_owned(self, shard_id: int) -> None:
+        """Before the node stores points of a shard. Older files stay without a note until they are checked."""
+        snapshot, note = self._store.latest(), self.notes.find(shard_id)
+        if (note is None or note.is_freed) and (current := read_note(snapshot, shard_id)) is not None:
+            start = snapshot.cluster.epoch_start if snapshot.cluster else None
+            is_new = start is not None and 0 < start.highest_shard < shard_id
+            is_first = note is None and (is_new or not is_check_due(snapshot, self._node_id))
+            if is_first or self._can_follow(snapshot):
+                self.notes.change(shard_id, partial(self._follow_shard, snapshot, current))
+        self.notes.save()
+
+    def note_freed(self, shard_id: int) -> bool:
+        """Before the node deletes the files of a shard. Returns whether the note is saved."""
+        snapshot = self._store.latest()
+        if snapshot.cluster is None:
+            return False
+        current = read_note(snapshot, shard_id)
+
+        def edit(note: ShardNote | None) -> ShardNote:
+            if current is None:
+                return _end(snapshot, note or ShardNote(shard_id))._replace(is_freed=True)
+            followed = self._follow_shard(snapshot, current, note) if self._can_follow(snapshot) else None
+            return (followed or note or current)._replace(is_freed=True)
+
+        self.notes.change(shard_id, edit)
+        return self.notes.save()
+
+    def follow(self) -> None:
+        """Brings the notes up to date, at a cost that follows the changes since the last call."""
+        snapshot = self._store.latest()
+        can_follow = self._can_follow(snapshot)
+        if can_follow:
+            self._follow_groups(snapshot)
+            self._follow_members(snapshot)
+            self._followed = snapshot
+        is_saved = self.notes.save()
+        self.has_open_work = bool(self._held_back) or not (can_follow and is_saved)
+
+    def _can_follow(self, snapshot: Snapshot) -> bool:
+        """An old cache may be of an earlier epoch than the notes, and restored metadata must be checked first."""
+        if snapshot.cluster is None or snapshot.has_unaccepted_restore or snapshot.unreadable:
+            return False
+        is_same_epoch = self._followed is not None and self._followed.position.epoch == snapshot.position.epoch
+        is_current = is_same_epoch or self._store.freshness().state is FollowerState.LIVE
+        return is_current and not is_check_due(snapshot, self._node_id)
+
+    def _follow_groups(self, snapshot: Snapshot) -> None:
+        before = self._followed
+        if before is None or before.position.epoch != snapshot.position.epoch:
+            group_ids = find_changed_groups(Tables(), snapshot.tables)
+            may_have_ended = {note.shard_id for note in self.notes.list_all()}
+        else:
+            group_ids = find_changed_groups(before.tables, snapshot.tables) | self._held_back
+            rows = filter(None, map(before.tables.groups.get, group_ids))
+            may_have_ended = {i for value, *_ in rows for i in read_shard_ids(value) if self.notes.find(i)}
+        self._held_back = set()
+        for group_id in group_ids:
+            may_have_ended -= self._follow_group(snapshot, group_id)
+        self._end_shards(snapshot, may_have_ended)
+
+    def _follow_group(self, snapshot: Snapshot, group_id: int) -> set[int]:
+        """Returns the ids of the live shards that it has looked at."""
+        if (row := snapshot.tables.groups.get(group_id)) is None:
+            return set()
+        wanted = {i for i in read_shard_ids(row[0]) if self.notes.find(i)}
+        wanted.update(snapshot.find_owned_shards(row, self._node_id))
+        live = read_notes(snapshot, group_id, wanted) if wanted else []
+        for current in live:
+            self.notes.change(current.shard_id, partial(self._follow_shard, snapshot, current))
+            if _must_hold_back(snapshot, current.shard_id):
+                self._held_back.add(group_id)
+        return {current.shard_id for current in live}
+
+    def _follow_shard(self, snapshot: Snapshot, current: ShardNote, note: ShardNote | None) -> ShardNote | None:
+        """The note that replaces this one. None if it stays."""
+        assert current.owners is not None
+        is_owner = current.owners.includes(self._node_id)
+        if note is None:
+            return current
+        if _is_ahead(note, current.seen):
+            return None
+        if _must_hold_back(snapshot, note.shard_id):  # The same backup may be restored again, or the restore undone.
+            return note._replace(is_unsettled=True) if is_owner else None
+        followed = current._replace(is_freed=note.is_freed and not is_owner)
+        is_same = followed._replace(seen=note.seen) == note and _has_led_to(snapshot, note.seen)
+        return None if is_same else followed
+
+    def _end_shards(self, snapshot: Snapshot, shard_ids: Iterable[int]) -> None:
+        """An unlisted shard has not ended, until an operator releases its files."""
+        report = snapshot.file_report(self._node_id)
+        unlisted = {shard_id for each in report.kept_unlisted for shard_id in each.shards} if report else set()
+        for shard_id in shard_ids:
+            if shard_id not in unlisted:
+                self.notes.change(shard_id, lambda note: note and _end(snapshot, note))
+
+    def _follow_members(self, snapshot: Snapshot) -> None:
+        tables, before = snapshot.tables, self._followed
+        if before is None or tables.nodes is not before.tables.nodes or tables.starts is not before.tables.starts:
+            self.notes.set_members(list_members(snapshot))
+
+
+def list_members(snapshot: Snapshot) -> list[Member]:
+    return [
+        Member(node.id, node.host, node.reports_liveness, find_stored_report(snapshot, node.id) is not None)
+        for node in snapshot.nodes()
+        if node.uses_gate
+    ]
+
+
+def _must_hold_back(snapshot: Snapshot, shard_id: int) -> bool:
+    if snapshot.cluster is None or not snapshot.cluster.epochs:
+        return False
+    value, *_ = snapshot.row_of_shard(shard_id)
+    if has_holders(value) and is_merging(snapshot, snapshot.shard(shard_id)):
+        return True
+    return bool(list_awaited_nodes(snapshot)) and snapshot.shard(shard_id).restore_doubt is not None
+
+
+def _is_ahead(note: ShardNote, now: Commit) -> bool:
+    """Whether the note comes from a newer snapshot of the same epoch."""
+    return any(each is not None and each.epoch == now.epoch and each > now for each in (note.seen, note.ended))
+
+
+def _has_led_to(snapshot: Snapshot, commit: Commit) -> bool:
+    assert snapshot.cluster is not None
+    return ClusterState(snapshot.cluster, snapshot.generation).has_commit(*commit)
+
+
+def _end(snapshot: Snapshot, note: ShardNote) -> ShardNote:
+    assert snapshot.cluster is not None
+    now = Commit(snapshot.cluster.epoch, snapshot.generation)
+    is_noted = note.ended is not None and _has_led_to(snapshot, note.ended)
+    return note if is_noted or _is_ahead(note, now) else note._replace(ended=now)

@@ -1,0 +1,191 @@
+"""`ShardNotes`: a node's notes of its shards and of the other nodes, in one file (schemas/formats.md)."""
+
+from __future__ import annotations
+
+import json
+import logging
+import threading
+import zlib
+from collections.abc import Callable, Container, Iterable, Iterator
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Final
+
+from etcdmeta.durable_files import append_durably, replace_file
+from etcdmeta.model.shard_notes import Commit, Member, Owners, Place, ShardNote
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.states import OwnerStatus
+from etcdmeta.records.codec import parse_group
+from etcdmeta.records.group_parts import keep_shards
+
+log = logging.getLogger("etcdmeta.replication")
+
+NOTES_FORMAT: Final = "etcdmeta shard notes 1"
+MAX_PAST_NOTES: Final = 10_000
+"""How many notes a node keeps of shards that have ended, or whose files it has deleted."""
+_SPARE_LINES: Final = 1_000
+
+
+def read_notes(snapshot: Snapshot, group_id: int, shard_ids: Container[int] | None = None) -> list[ShardNote]:
+    """What the snapshot says of these shards of a group, or of all. Empty unless the group is live."""
+    row = snapshot.tables.groups.get(group_id)
+    if row is None or snapshot.cluster is None or snapshot.tables.policy(row[3], row[4]) is None:
+        return []
+    value, _, _, database_id, policy_id = row
+    group = parse_group(value if shard_ids is None else keep_shards(value, shard_ids))
+    if group.HasField("deleted_at"):
+        return []
+    policy = snapshot.database_by_id(database_id).policy_by_id(policy_id)
+    place = Place(policy_id, policy.database.name, policy.name, group.start, group.end)
+    seen, notes = Commit(snapshot.cluster.epoch, snapshot.generation), []
+    for shard in group.shards:
+        if shard_ids is None or shard.id in shard_ids:
+            statuses = sorted((o.node_id, o.attempt, o.status or OwnerStatus.ACTIVE.value) for o in shard.owners)
+            notes.append(ShardNote(shard.id, place, _share(Owners(shard.last_attempt, tuple(statuses))), seen))
+    return notes
+
+
+def read_note(snapshot: Snapshot, shard_id: int) -> ShardNote | None:
+    """None unless the shard is in a live group."""
+    return next(iter(read_notes(snapshot, snapshot.tables.shards.get(shard_id, 0), {shard_id})), None)
+
+
+@lru_cache(maxsize=4096)
+def _share(owners: Owners) -> Owners:
+    """Most shards have the same owners as many others."""
+    return owners
+
+
+class ShardNotes:
+    """The notes are in memory, and in a file to which each change is appended. Any thread may use them.
+
+    Without a ``path`` they last as long as the process. ``find_disk_problem``: see `Gate.find_disk_problem`.
+
+    - ``members``: the nodes with a gate.
+    - ``forgotten``: the highest id of a shard whose note was removed to make room.
+    """
+
+    def __init__(self, path: Path | None, find_disk_problem: Callable[[], str] = str) -> None:
+        self.members: tuple[Member, ...] = ()
+        self.forgotten = 0
+        self._path = path
+        self._find_disk_problem = find_disk_problem
+        self._notes: dict[int, ShardNote] = {}
+        self._lock = threading.RLock()
+        self._unsaved: list[dict[str, Any]] = []
+        self._lines = 0
+        self._can_append = False
+        """False while the file is missing, or may end with a part of a line."""
+        self._last_problem = ""
+        self._load()
+
+    def find(self, shard_id: int) -> ShardNote | None:
+        return self._notes.get(shard_id)
+
+    def list_all(self) -> list[ShardNote]:
+        with self._lock:
+            return list(self._notes.values())
+
+    def change(self, shard_id: int, edit: Callable[[ShardNote | None], ShardNote | None]) -> None:
+        """Replaces a note in memory, unless ``edit`` returns None."""
+        with self._lock:
+            old = self._notes.get(shard_id)
+            if (new := edit(old)) is not None and new != old:
+                self._notes[shard_id] = new
+                self._unsaved.append(_encode(new))
+
+    def set_members(self, members: Iterable[Member]) -> None:
+        with self._lock:
+            if (members := tuple(members)) != self.members:
+                self.members = members
+                self._unsaved.append({"members": members})
+
+    def save(self) -> bool:
+        """Blocks until the changes survive a power failure. If that fails, it logs why, and keeps them for later."""
+        with self._lock:
+            if not self._unsaved:
+                return True
+            if problem := self._find_disk_problem() or self._write():
+                if problem != self._last_problem:
+                    log.warning("cannot save the notes of the shards in %s yet: %s", self._path, problem)
+            else:
+                self._unsaved.clear()
+            self._last_problem = problem
+            return not problem
+
+    def _write(self) -> str:
+        is_long = self._lines + len(self._unsaved) > len(self._notes) + max(len(self._notes) // 2, _SPARE_LINES)
+        try:
+            if is_long or not self._can_append:
+                self._rewrite()
+            else:
+                self._append()
+        except OSError as error:
+            return error.strerror or str(error)
+        return ""
+
+    def _append(self) -> None:
+        self._can_append = False
+        if self._path is not None:
+            append_durably(str(self._path), b"".join(map(_seal, self._unsaved)))
+        self._lines, self._can_append = self._lines + len(self._unsaved), True
+
+    def _rewrite(self) -> None:
+        past = sorted(note.shard_id for note in self._notes.values() if note.is_freed or note.ended is not None)
+        for shard_id in past[:-MAX_PAST_NOTES]:
+            del self._notes[shard_id]
+            self.forgotten = max(self.forgotten, shard_id)
+        if self._path is not None:
+            head = {"format": NOTES_FORMAT, "forgotten": self.forgotten, "members": self.members}
+            replace_file(self._path, b"".join(map(_seal, (head, *map(_encode, self._notes.values())))))
+        self._lines, self._can_append = len(self._notes), True
+
+    def _load(self) -> None:
+        """A note that is lost counts like the files of an earlier release, so the node starts in any case."""
+        try:
+            content = b"" if self._path is None else self._path.read_bytes()
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            log.warning("cannot read the notes of the shards in %s: %s", self._path, error.strerror)
+            return
+        for fields in _unseal(content):
+            self._lines += 1
+            self.forgotten = fields.get("forgotten", self.forgotten)
+            if "members" in fields:
+                self.members = tuple(Member(*member) for member in fields["members"])
+            if "shard" in fields:
+                self._notes[fields["shard"]] = _decode(fields)
+        self._can_append = content.endswith(b"\n")
+
+
+def _seal(fields: dict[str, Any]) -> bytes:
+    line = json.dumps(fields, separators=(",", ":")).encode()
+    return b"%08x %s\n" % (zlib.crc32(line), line)
+
+
+def _unseal(content: bytes) -> Iterator[dict[str, Any]]:
+    """Skips the lines that do not match their checksums."""
+    for sealed in content.splitlines():
+        checksum, _, line = sealed.partition(b" ")
+        if line and checksum == b"%08x" % zlib.crc32(line):
+            yield json.loads(line)
+
+
+def _encode(note: ShardNote) -> dict[str, Any]:
+    fields = {"place": note.place, "owners": note.owners, "seen": note.seen, "ended": note.ended}
+    flags = {"freed": note.is_freed, "unsettled": note.is_unsettled}
+    return {"shard": note.shard_id} | {name: value for name, value in (fields | flags).items() if value}
+
+
+def _decode(fields: dict[str, Any]) -> ShardNote:
+    token, statuses = fields.get("owners", (0, ()))
+    return ShardNote(
+        shard_id=fields["shard"],
+        place=Place(*fields["place"]) if "place" in fields else None,
+        owners=_share(Owners(token, tuple(map(tuple, statuses)))) if "owners" in fields else None,
+        seen=Commit(*fields["seen"]),
+        ended=Commit(*fields["ended"]) if "ended" in fields else None,
+        is_freed=fields.get("freed", False),
+        is_unsettled=fields.get("unsettled", False),
+    )
