@@ -59,6 +59,7 @@ from tests.simulation.themes import (
     LOST_MACHINE,
     NEED_PUSHES,
     PLAYED_ONCE,
+    RESTORE,
     THEMES,
     choose_lanes,
     choose_theme,
@@ -95,7 +96,7 @@ _SHORT_TIMES = {
 DEFAULTS = ("default", "late")
 """With these, the database names no replicas, and most requests no ``min_copies``."""
 _LARGE_SIZES = (21, 50, 1000, 1000)
-_MOVING_LANES = {"move", "burst", "old-image", LAST_COPY, *RACES}
+_MOVING_LANES = {"move", "burst", "old-image", LAST_COPY, RESTORE, *RACES}
 _PATIENCE_SECONDS = 300.0
 _SHORT_PATIENCE_SECONDS = 100.0
 _CENSUS_SECONDS = 10.0
@@ -107,6 +108,8 @@ _COOLING_SECONDS = 15.0
 
 class Campaign:
     """``options``: those of the command line. The seed chooses what they leave open."""
+
+    _CHECKER = Checker
 
     def __init__(self, seed, options):
         self._seed, self._seconds = seed, options.seconds
@@ -139,30 +142,34 @@ class Campaign:
         storages = [dice.choice((RowsOnDisk, ColumnsOnDisk)) for _ in node_ids]
         storages = _add_whole_files(storages, self._lanes, self._make_dice("files"))
         self._nodes = [Node(each, storage, **self._options) for each, storage in zip(node_ids, storages, strict=True)]
-        if LAST_COPY in self._lanes and not NEED_PUSHES.intersection(self._lanes):
+        if {LAST_COPY, RESTORE}.intersection(self._lanes) and not NEED_PUSHES.intersection(self._lanes):
             turn_off_pushes(self._nodes, self._make_dice("pushes"))
         self._clients = [Client(node) for node in self._nodes]
         self._etcd = Etcd(Network())
         self.trace = Trace()
         self._etcd.observers.append(self.trace.note_changes)
         self._cluster = Cluster(self._etcd, self._nodes)
-        self.checker = Checker(self._cluster, self.trace, None if self._replicas in DEFAULTS else 1)
+        self.checker = self._CHECKER(self._cluster, self.trace, None if self._replicas in DEFAULTS else 1)
         patience = _SHORT_PATIENCE_SECONDS if self._has_short_times else _PATIENCE_SECONDS
         self.stage = Stage(None, self._nodes, self.checker, partial(self.trace.note, EVENT), patience)
         self._moments = Moments(self._cluster, THEMES[theme].moments.split())
         self._load = Load(self.stage, self._clients, copies)
+        self._install_checks()
+        FileChecks(self._cluster, self.checker.figures)
+        observe_tombstones()
+
+    def _install_checks(self):
+        """These judge by etcd's history."""
         self._removals, self._pushes = RemovalChecks(self._cluster), PushChecks(self._cluster)
         self._operator = Operator(self.stage, self._cluster, self._pushes)
         GateChecks(self._cluster, self._moments)
         OwnerChecks(self._cluster)
         DoubtChecks(self._cluster, self.checker)
         DeletionChecks(self._cluster, self.stage)
-        FileChecks(self._cluster, self.checker.figures)
-        observe_tombstones()
 
     def run(self):
         """Returns at the end, or at the first finding."""
-        connect(self._nodes, self._etcd)
+        connect(self._cluster.nodes.values(), self._etcd)
         main = spawn("main", self._report_findings, self._play, process=Process(Machine("admin")))
         scheduler.run_until_end_of(main.fiber)
 
@@ -171,12 +178,11 @@ class Campaign:
         self._start_cluster()
         # A steady writer would often take the place of the request that a race is about.
         spawn("writers", self._load.keep_writing, 4 if RACES.keys() & self._lanes else 1, self._make_dice("writers"))
-        spawn("operator", self._operator.keep_repairing, self._make_dice("operator"))
-        spawn("census", self._keep_checking_disks)
+        self._start_watchers()
         spawn("garbage", _keep_collecting_garbage)
         # Faults can follow each other without a gap, so nothing is due while they last.
         stage.impatient_from = math.inf
-        events = make_events(self._make_tools(), self._clients, self._moments.aim, self._lanes)
+        events = self._make_events(self._make_tools())
         lanes = [spawn(name, self._report_findings, self._run_lane, name, events[name]) for name in self._lanes]
         time.sleep(self._seconds)
         for lane in lanes:
@@ -187,6 +193,13 @@ class Campaign:
         stage.stopping.set()
         self._wait_until_healthy(lanes)
         self.checker.check_disks()
+
+    def _start_watchers(self):
+        spawn("operator", self._operator.keep_repairing, self._make_dice("operator"))
+        spawn("census", self._keep_checking_disks)
+
+    def _make_events(self, tools):
+        return make_events(tools, self._clients, self._moments.aim, self._lanes)
 
     def _start_cluster(self):
         dice, stage = self._dice, self.stage
@@ -244,7 +257,7 @@ class Campaign:
     def _wait_for_further_copies(self, new_nodes):
         """Most faults begin together with the first of them. Some lanes need all three copies."""
         cluster = self._cluster
-        if {HALF_WORKING, LAST_COPY, LOST_MACHINE, *RACES}.intersection(self._lanes):
+        if {HALF_WORKING, LAST_COPY, LOST_MACHINE, RESTORE, *RACES}.intersection(self._lanes):
             self.stage.wait_until(lambda: not self._find_too_few_copies(), "the shards lack their further copies")
         else:
             # The copies may have ended while the last of many nodes was starting.
@@ -316,11 +329,14 @@ class Campaign:
     def _find_unhealthy(self, lanes):
         reasons = find_unsettled(self._etcd.snapshot) + self._find_too_few_copies()
         reasons += [f"the lane {lane.name} still waits" for lane in lanes if lane.is_alive()]
-        reasons += [f"shard {injury.shard_id} has not healed" for injury in self.checker.list_open_injuries()]
-        reasons += [*self.checker.setbacks.end_those_made_good(), *self.checker.losses.find_unfinished()]
-        reasons += [*self._pushes.find_overdue().values(), *self._removals.find_unlisted()]
+        reasons += self._find_unrepaired()
         reasons += [reason for node in self._nodes for reason in find_unfinished(node)]
         return reasons or self.checker.find_remains() or self._ask_health_and_clients()
+
+    def _find_unrepaired(self):
+        reasons = [f"shard {injury.shard_id} has not healed" for injury in self.checker.list_open_injuries()]
+        reasons += [*self.checker.setbacks.end_those_made_good(), *self.checker.losses.find_unfinished()]
+        return [*reasons, *self._pushes.find_overdue().values(), *self._removals.find_unlisted()]
 
     def _ask_health_and_clients(self):
         """A report of failing requests ends soon only if others succeed, so it does not keep the clients away."""

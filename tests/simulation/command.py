@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.simulation.campaign import DEFAULTS
 from tests.simulation.planting import RULES, compile_edits, plant
 from tests.simulation.seeds import run_seed
-from tests.simulation.themes import LANES
+from tests.simulation.themes import BESIDE_RESTORE, LANES, RESTORE
 from tests.simulation.trace import select_story
 from tests.simulation.world.stdlib import real_monotonic
 
@@ -70,7 +70,10 @@ def _parse_options():
     add("--only", nargs="*", choices=LANES, metavar="EVENT", help="only these beside the writes, or none: %(choices)s")
     add("--plant", type=_mistake, metavar="MISTAKE", help=f"break a rule on purpose; {_RULES_FOLDER} has the names")
     add("--trace", type=_writable_file, metavar="FILE", help="save the trace of the last seed there")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if RESTORE in (options.only or ()) and (others := set(options.only).difference((RESTORE, *BESIDE_RESTORE))):
+        parser.error(f"{min(others)} cannot run beside {RESTORE}; these can: {' '.join(BESIDE_RESTORE)}")
+    return options
 
 
 def _at_least(least):
@@ -162,6 +165,9 @@ def _print_totals(totals):
         "those that no count showed": totals["unnoticed images"],
         "those left without a copy": totals["images without a keeper"],
         "losses of a last copy": totals["losses"],
+        "restores of etcd": totals["restores"],
+        "those that lost no change": totals["complete restores"],
+        "pulls after them": totals["pulls after restores"],
         "files adopted": totals["adopted files"],
         "pushes that checked files": totals["pushes by files"],
         "steps of threads": totals["steps"],

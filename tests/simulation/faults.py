@@ -21,7 +21,12 @@ class Faults:
     def __init__(self, stage, etcd, aim, load):
         self._aim_at_copy, self._load = aim, load
         self._stage, self._etcd, self._nodes = stage, etcd, stage.nodes
-        self._first_caches = {node: (node.data_dir / CACHE_FILE).read_bytes() for node in self._nodes}
+        self._first_caches = {}
+        for node in self._nodes:
+            self.keep_first_cache(node)
+
+    def keep_first_cache(self, node):
+        self._first_caches[node] = (node.data_dir / CACHE_FILE).read_bytes()
 
     def _last(self, kind, detail, dice, durations=_DURATIONS):
         seconds = dice.choice(durations) * dice.uniform(0.3, 1)

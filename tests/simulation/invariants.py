@@ -19,7 +19,7 @@ class Invariants:
 
     def __init__(self, node):
         self._node = node
-        self._floor = 0
+        self._epoch, self._floor = None, 0
         self._export_tokens = Counter()
         self._local = None
         self._summaries = {}
@@ -46,6 +46,8 @@ class Invariants:
 
     def _check_gate(self, gate):
         floor = gate._floor.generation
+        if gate._floor.epoch != self._epoch:
+            self._epoch, self._floor = gate._floor.epoch, 0
         assert floor >= self._floor, f"the gate's floor has fallen from {self._floor} to {floor}"
         if floor > self._floor:
             synced = self._node.read_synced_gate().get("generation", 0)
@@ -55,9 +57,10 @@ class Invariants:
             for use, ticket in inside:
                 assert use not in _EXCLUSIVE or len(inside) == 1, f"a removal of shard {shard_id} is not alone"
                 if use is _Use.EXPORT and not _is_pull(ticket):
-                    self._export_tokens[shard_id] = max(self._export_tokens[shard_id], ticket.token)
+                    key = ticket.epoch, shard_id
+                    self._export_tokens[key] = max(self._export_tokens[key], ticket.token)
             for use, ticket in inside:
-                is_outdated = use is _Use.WRITE and ticket.token < self._export_tokens[shard_id]
+                is_outdated = use is _Use.WRITE and ticket.token < self._export_tokens[ticket.epoch, shard_id]
                 assert not is_outdated, f"shard {shard_id} was exported, and takes a write that misses the new copy"
         for shard_id, reason in gate.damaged_shards().items():
             if reason == OLD_DISK and self._node.has_had_older_image:

@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 from tests.rigs.memory_folder import folder_in_memory
 from tests.simulation.campaign import Campaign
+from tests.simulation.restores.campaign import RestoreCampaign
+from tests.simulation.themes import has_restores
 from tests.simulation.world.scheduler import scheduler
 
 _STANDSTILL_SECONDS = 60
@@ -53,7 +55,7 @@ def _run_in_child(seed, options, path):
         os.chdir(path.parent)
         gc.disable()
         gc.freeze()
-        campaign = Campaign(seed, options)
+        campaign = (RestoreCampaign if has_restores(seed, options.only) else Campaign)(seed, options)
         _watch_for_standstill(campaign, path)
         campaign.run()
         _finish(campaign, path)

@@ -8,7 +8,8 @@ from tests.simulation.races import RACES
 HALF_WORKING = "half-working"
 LAST_COPY = "last-copy"
 LOST_MACHINE = "lost-machine"
-PLAYED_ONCE = (*RACES, HALF_WORKING)
+RESTORE = "restore"
+PLAYED_ONCE = (*RACES, HALF_WORKING, RESTORE)
 """The run lasts until these lanes have ended."""
 LANES = {
     "delay": 6,
@@ -76,14 +77,21 @@ THEMES = {
     HALF_WORKING: Theme(HALF_WORKING),
     LOST_MACHINE: Theme(f"{LOST_MACHINE} errors small-deletions"),
     LAST_COPY: Theme(LAST_COPY, "owners pull drop"),
+    RESTORE: Theme(RESTORE),
 }
 BESIDE_LOST_MACHINE = ("delay", "loss", "cut", "lag", "etcd", "slow-disk", "full-disk", "move", "small-writers", "read")
 """These lanes neither start a node nor damage a second copy."""
+BESIDE_RESTORE = ("delay", "loss", "cut", "lag", "etcd", "pause", "crash", "errors", "slow-disk", "full-disk", "read")
+"""These lanes need neither an operator nor metadata that lists each shard."""
 
 
 def choose_theme(seed):
     """Consecutive seeds take the themes in turn, so that a short run misses none."""
     return list(THEMES)[seed % len(THEMES)]
+
+
+def has_restores(seed, only):
+    return choose_theme(seed) == RESTORE if only is None else RESTORE in only
 
 
 def is_turn_of_large_cluster(seed):
@@ -94,7 +102,8 @@ def is_turn_of_large_cluster(seed):
 
 def is_turn_of_defaults(seed):
     """Each theme gets both kinds of turn with both sizes. The first seeds, which CI runs, have the defaults."""
-    return seed % 7 in range(1, 5)
+    rounds, place = divmod(seed, len(THEMES))
+    return (rounds + place) % 7 in range(1, 5)
 
 
 def choose_lanes(theme, dice):
@@ -102,5 +111,5 @@ def choose_lanes(theme, dice):
     if theme == HALF_WORKING:
         return {theme}
     count = dice.choice((0, 0, 0, 1) if theme in RACES else (0, 1, 1, 2))
-    further = BESIDE_LOST_MACHINE if theme == LOST_MACHINE else MIXABLE
+    further = {LOST_MACHINE: BESIDE_LOST_MACHINE, RESTORE: BESIDE_RESTORE}.get(theme, MIXABLE)
     return {*THEMES[theme].lanes.split(), *dice.sample(further, count)}

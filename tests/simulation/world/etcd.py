@@ -2,6 +2,7 @@
 
 import math
 from contextlib import contextmanager, suppress
+from copy import deepcopy
 from functools import partial
 from itertools import groupby
 from queue import Empty
@@ -9,6 +10,7 @@ from queue import Empty
 from etcdmeta.cache.builder import SnapshotLoader, apply_revision
 from etcdmeta.consensus.base import WAITS_FOR_CONNECTION, Ambiguous, Compacted, FutureRevision, Strategy
 from etcdmeta.consensus.local.client import LOCAL_ENDPOINT, LocalCluster, LocalStrategy
+from etcdmeta.consensus.local.mvcc import History, Leases
 from etcdmeta.errors import EtcdMetaError, StoreClosed, Unavailable
 from etcdmeta.records.keys import Keyspace, liveness
 from etcdmeta.records.transaction import WatchResponse
@@ -61,6 +63,24 @@ class Etcd:
     def compact(self):
         with suppress(Compacted):
             self.cluster.compact(self._published)
+
+    def take_snapshot(self):
+        """Like that of ``etcdctl``, it has the leases."""
+        return self.cluster.save(), deepcopy(self.cluster._leases)
+
+    def lose(self, snapshot=None):
+        """Puts an empty etcd in its place, or one with this snapshot. The observers get no changes for that."""
+        history, leases = deepcopy(snapshot) if snapshot else (History(), Leases())
+        leases._last_id = self.cluster._leases._last_id  # A real etcd never repeats the id of a lease.
+        for lease in leases._leases:
+            leases.keep_alive(lease, self.cluster.now())
+        for watch in list(self.watches):
+            watch.fail()
+        self.cluster.restore(history)
+        self.cluster._leases, self._published = leases, history.revision
+        loader = SnapshotLoader(len(_KEYSPACE.prefix))
+        loader.add(history.range(*_KEYSPACE.state_range))
+        self.snapshot = loader.finish(history.revision)
 
     @contextmanager
     def stopped(self):
@@ -165,6 +185,7 @@ class EtcdClient(Strategy):
     def _ask_once(self, execute, deadline, no_answer):
         """``no_answer``: the class of the error if the request was sent in vain."""
         etcd, answers = self._etcd, SimpleQueue()
+        restores = etcd.cluster.restore_count
         self._require_open()
         if not etcd.is_up or scheduler.now >= deadline:
             scheduler.wait(0.001)
@@ -174,7 +195,8 @@ class EtcdClient(Strategy):
             answers.put(no_answer("the connection to etcd was lost"))
 
         def arrive():
-            reply = partial(answers.put, execute()) if etcd.is_up else fail
+            is_connected = etcd.is_up and etcd.cluster.restore_count == restores
+            reply = partial(answers.put, execute()) if is_connected else fail
             Pipe(etcd.network, etcd.machine, self._machine, fail).send(reply)
 
         Pipe(etcd.network, self._machine, etcd.machine, fail).send(arrive)
@@ -196,7 +218,7 @@ class _Watch:
         self.machine = machine
         self._etcd, self._key_range, self._next_revision = etcd, key_range, from_revision
         self._responses = SimpleQueue()
-        self._has_ended = False
+        self._has_ended, self._restores = False, etcd.cluster.restore_count
         self._pipe = Pipe(etcd.network, etcd.machine, machine, self.fail)
         Pipe(etcd.network, machine, etcd.machine, self.fail).send(self._open)
 
@@ -227,7 +249,7 @@ class _Watch:
             self._send(response)
 
     def _open(self):
-        if self._has_ended or not self._etcd.is_up:
+        if self._has_ended or not self._etcd.is_up or self._etcd.cluster.restore_count != self._restores:
             self.fail()
             return
         header = self._etcd.cluster.header()

@@ -1,0 +1,1 @@
+"""The lane ``restore``: etcd is lost, and an operator brings older metadata back."""
