@@ -48,8 +48,9 @@ class RestoreCampaign(Campaign):
             if time.monotonic() > deadline:
                 raise Finding(f"{self.stage.patience:g} s after a restore and all faults, {reasons[0]}")
         self.stage.note("all reads succeed, except where data is gone or unlisted")
-        self._restores.operator.release()
         super()._wait_until_healthy(lanes)
 
     def _find_unrepaired(self):
+        """Nodes may report further files after the release."""
+        self._restores.operator.release()
         return []

@@ -1,6 +1,7 @@
 """`Restores`: etcd is saved, the cluster changes, etcd is lost, and the operator gives one command."""
 
 import itertools
+import threading
 import time
 from contextlib import ExitStack
 
@@ -28,6 +29,8 @@ class Restores:
         self._values = itertools.count(_FIRST_VALUE)
         self._own_days = [time.time_ns() // GROUP_DURATION - age for age in _OWN_AGES]
         self._outages = []
+        self._is_unsettled = threading.Event()
+        """From a loss until all reads succeed."""
 
     def play(self, dice):
         """After the last restore, it leaves the cluster as it is."""
@@ -63,7 +66,7 @@ class Restores:
     # --- Reads
 
     def _keep_reading(self, dice):
-        while True:
+        while self._is_unsettled.wait():
             client, day = Client(dice.choice(self._stage.nodes)), dice.choice(self._checker.list_days())
             spawn("reader", self._checker.check_day, client, day)
             time.sleep(dice.choice((0.02, 0.1, 0.5)))
@@ -75,6 +78,7 @@ class Restores:
             if answer.outcome is not Outcome.OK:
                 time.sleep(0.5)
                 return [f"{node.name} cannot read day {day}: {answer.text or answer.outcome}"]
+        self._is_unsettled.clear()
         return []
 
     # --- What the restore will lose
@@ -152,11 +156,15 @@ class Restores:
             last = self._etcd.snapshot
             returns = "with its snapshot" if snapshot else "empty"
             self._stage.count("etcd", f"it is lost at generation {last.generation}, and returns {returns}")
-            self._checker.epoch_without_loss = None
+            self._begin_to_watch()
             self._etcd.lose(snapshot)
             time.sleep(dice.choice((0.1, 1)))
         time.sleep(dice.choice((0, 1, 3)))
         return last
+
+    def _begin_to_watch(self):
+        self._checker.epoch_without_loss = None
+        self._is_unsettled.set()
 
     def _lose_and_restore(self, dice, snapshot, backup):
         match dice.choice(("recover", "accept-restore", "restore")):
@@ -197,7 +205,7 @@ class Restores:
                 path for node in self._stage.nodes for path in sorted(node.data_dir.glob("incident-*.cache"))
             ]
             if incident_files and dice.random() < 0.5:
-                self._checker.epoch_without_loss = None
+                self._begin_to_watch()
                 self.operator.take_back(dice.choice(incident_files))
             else:
                 self._lose_and_restore(dice, snapshot, backup)

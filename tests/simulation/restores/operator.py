@@ -13,6 +13,7 @@ from etcdmeta.backup.recover import plan_recovery, recover_cluster
 from etcdmeta.backup.restore import restore_backup
 from etcdmeta.backup.sources import RecoverySource, SavedState, read_source
 from etcdmeta.cache.diff import list_records
+from etcdmeta.model.files_after_restore_rules import kept_files
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import KeyValue
 from tests.points_campaign.stage import Finding
@@ -137,12 +138,16 @@ class RestoringOperator:
 
     def release(self):
         """Ends the hold, and gives up what is gone or unlisted."""
-        self._insist("cluster release", lambda store: prepare_release(store).run())
+        if self._cluster.snapshot.cluster.read_only:
+            self.set_read_only(False)
+        if self._cluster.snapshot.is_held:
+            self._insist("cluster release", lambda store: prepare_release(store).run())
         snapshot = self._cluster.snapshot
         for group in dict.fromkeys(map(snapshot.group_of_shard, self._checker.list_gone())):
             self.delete_group(group)
-        self._checker.give_up(self._checker.list_unlisted())
-        self._insist("cluster release-files", lambda store: prepare_file_release(store).run())
+        if any(kept_files(self._cluster.snapshot).values()):
+            self._checker.give_up(self._checker.list_unlisted())
+            self._insist("cluster release-files", lambda store: prepare_file_release(store).run())
 
 
 def _find_last_good(node):
