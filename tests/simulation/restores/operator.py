@@ -106,12 +106,18 @@ class RestoringOperator:
         return chosen
 
     def take_back(self, incident_file):
-        def recover(store):
-            sources = [*self._ask_agents(), read_source(incident_file, store.cluster_name)]
-            self._run_recovery(store, plan_recovery(store.strategy, store.keyspace, sources, choose=str(incident_file)))
+        """It does nothing if etcd has all changes of that file."""
+        source = read_source(incident_file, self._stage.store.cluster_name)
+
+        def plan(store):
+            return plan_recovery(store.strategy, store.keyspace, [*self._ask_agents(), source], choose=source.name)
 
         self.set_read_only(True)
-        self._begin_epoch(f"cluster recover --choose {incident_file}", recover)
+        name = f"cluster recover --choose {incident_file}"
+        if self._insist(f"{name} --dry-run", plan).refusal is None:
+            self._begin_epoch(name, lambda store: self._run_recovery(store, plan(store)))
+        else:
+            self.set_read_only(False)
 
     def _run_recovery(self, store, plan):
         if plan.chosen:
