@@ -185,7 +185,7 @@ class Restores:
         self.operator.set_read_only(True)
         backup = self.operator.back_up()
         last = self._lose(dice)
-        self.operator.restore(backup)
+        self.operator.restore(backup, is_move=dice.random() < 0.7)  # Only an etcd that still answers shows that.
         self._expect_no_transfer(last)
         self.operator.set_read_only(False)
 

@@ -73,11 +73,11 @@ class RestoringOperator:
     def accept_restore(self):
         self._begin_epoch("cluster accept-restore", MetaStore.accept_restore)
 
-    def restore(self, backup):
+    def restore(self, backup, is_move=False):
         def restore(store):
             known = [source.state.snapshot for source in self._ask_agents()]
             options = {"source": "last.backup", "actor": _ACTOR, "now": time.time_ns(), "known": known}
-            restore_backup(store.strategy, store.keyspace, backup, **options)
+            restore_backup(store.strategy, store.keyspace, backup, is_move=is_move, **options)
 
         self._begin_epoch("restore", restore)
 
