@@ -5,6 +5,8 @@ from tests.compat.manual import RECORD, describe_offer
 DELIBERATE_BREAKS = {
     "command agent run: --http-auth",
     "command check: --critical-shards",
+    "import etcdmeta.commands.hold: ReportMerge",
+    "import etcdmeta.commands.hold: RequestMerge",
     "program etcdmeta.reference: --http-auth",
     "program etcdmeta.reference: --http",
     "programs: etcdmeta.reference.to_sqlite",

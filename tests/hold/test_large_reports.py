@@ -1,16 +1,14 @@
 """File reports of 100,000 shards fit into a record and into the requests to an agent."""
 
-import random
 import zlib
 
 import pytest
 
 from etcdmeta.agent.limits import Limits
 from etcdmeta.commands.hold import ReportFiles
-from etcdmeta.copies.merging import merge_reports
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.files_after_restore_record import FileReport, MergeState
-from etcdmeta.model.files_after_restore_rules import MergeStep, next_report
+from etcdmeta.model.files_after_restore_rules import next_report
 from etcdmeta.records import codec, keys
 from etcdmeta.records.packed_reports import read_packed_lists
 from etcdmeta.records.pb import records_pb2 as pb
@@ -74,9 +72,10 @@ def test_a_stored_report_of_which_only_the_steps_are_packed_is_read(encode):
     message.merged_shards.append(FAILED[0][0])
     message.merged_sources.append(FAILED[0][1])
     report = decode(message.SerializeToString())
-    assert (report.merged, report.failed) == ({*MERGED, FAILED[0]}, set(FAILED[1:]))
+    assert set(zip(report.merged_shards, report.merged_sources, strict=True)) == {*MERGED, FAILED[0]}
+    assert list(zip(report.failed_shards, report.failed_sources, strict=True)) == FAILED[1:]
     message.merge = MergeState.REQUESTED
-    assert decode(message.SerializeToString()).failed == set()
+    assert decode(message.SerializeToString()).failed_shards == ()
 
 
 @pytest.mark.parametrize(
@@ -117,32 +116,14 @@ def test_a_released_shard_is_forgotten_once_the_node_serves_it(site):
 
 
 @pytest.mark.long
-def test_the_requests_for_100_000_shards_with_the_largest_ids_fit(rng):
-    ids = tuple(sorted({rng.getrandbits(64) for _ in range(SHARDS)}))
-    merges = iter(merge_reports(1, 1, {MergeStep(shard_id, 2, 1): "x" * 512 for shard_id in ids}))
-    for command in (ReportFiles(node_id=1, epoch=1, shards=ids, kept=ids), next(merges)):
-        assert command_to_wire(command).ByteSize() < Limits().max_request_bytes - 4096
-    assert next(merges, None), "the first request is not full"
-
-
-@pytest.mark.soak
-@pytest.mark.long
-def test_every_step_of_100_000_shards_with_the_largest_ids_fails(site):
+def test_the_report_of_100_000_shards_with_the_largest_ids_fits(site, rng):
     """Random ids of 64 bits cannot be compressed, so this is the worst case."""
-    store, draw = site.store, random.Random(1)
-    ids = tuple(sorted({draw.getrandbits(64) for _ in range(SHARDS)}))
-    results = {MergeStep(i, source, 1): "x" * 512 for i in ids for source in draw.sample(range(2, 20), 2)}
-    store.accept_restore()
-    epoch = store.snapshot().position.epoch
+    ids = tuple(sorted({rng.getrandbits(64) for _ in range(SHARDS)}))
+    site.store.accept_restore()
+    message = command_to_wire(ReportFiles(node_id=1, epoch=site.store.snapshot().position.epoch, shards=ids, kept=ids))
+    assert message.ByteSize() < Limits().max_request_bytes - 4096
 
-    files = command_to_wire(ReportFiles(node_id=1, epoch=epoch, shards=ids, kept=ids))
-    merges = list(merge_reports(1, epoch, results))
-    for message in (files, command_to_wire(merges[0])):
-        assert message.ByteSize() < Limits().max_request_bytes - 4096
-    store.execute(command_from_wire(files), timeout=60)
-    # One commit for all steps saves the time of three.
-    failed = tuple(step for command in merges for step in command.failed)
-    store.execute(merges[0].model_copy(update={"failed": failed}), timeout=60)
-    report = store.snapshot().file_report(1)
+    site.store.execute(command_from_wire(message), timeout=60)
+
+    report = site.store.snapshot().file_report(1)
     assert (report.shards, report.kept) == (ids, ids)
-    assert report.failed == {(step.shard_id, step.source) for step in results}

@@ -45,6 +45,7 @@ VARIANTS = {
     "faulty_source": [0, 1],
     "healing_problem": ["", "no room"],
     "holders": [(), (), (2,)],
+    "lacks_points": [False, False, True],
 }
 """Values for each field of an owner. The last one differs from the first."""
 PAST = {"attempt", "since"}

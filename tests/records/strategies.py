@@ -24,6 +24,7 @@ from etcdmeta.model.entities import (
     NodeLoad,
     OtherEtcdReport,
     Record,
+    RestoreDoubt,
     RestoreNotice,
     RetentionPolicy,
     Shard,
@@ -34,7 +35,7 @@ from etcdmeta.model.entities import (
     Subscription,
     User,
 )
-from etcdmeta.model.files_after_restore_record import FileReport, MergeState
+from etcdmeta.model.files_after_restore_record import FileReport, MergeState, UnlistedRange
 from etcdmeta.model.jobs import JobRecord
 from etcdmeta.model.leftover_files_record import LeftoverBatch, Leftovers
 from etcdmeta.model.names import text_from_bytes
@@ -74,6 +75,7 @@ owners = st.builds(
     faulty_source=ids,
     healing_problem=words | st.just(""),
     holders=st.lists(ids, max_size=2).map(tuple),
+    lacks_points=st.booleans(),
 )
 findings = st.lists(
     st.builds(
@@ -91,6 +93,7 @@ shards = st.builds(
     damaged_holders=st.lists(ids, max_size=2).map(tuple),
     salvaged_holders=st.lists(ids, max_size=2).map(tuple),
     former_owners=st.lists(ids, max_size=2).map(tuple),
+    restore_doubt=_optional(st.builds(RestoreDoubt, epoch=ids, complete=st.tuples(ids), freed=st.tuples(ids))),
 )
 groups = st.builds(
     ShardGroup,
@@ -222,6 +225,8 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         node_id=ids,
         epoch=ids,
         is_final=st.booleans(),
+        is_checked=st.booleans(),
+        unlisted=st.lists(st.builds(UnlistedRange, policy_id=ids, policy=names, start=times), max_size=2).map(tuple),
         merge=st.sampled_from(MergeState) | words,
         failure=words,
         **dict.fromkeys(

@@ -33,7 +33,7 @@ from etcdmeta.commands.group_maintenance import (
     TruncateShardGroups,
     UntruncateShardGroups,
 )
-from etcdmeta.commands.hold import HoldCluster, ReleaseCluster, ReleaseFiles, ReportFiles, ReportMerge, RequestMerge
+from etcdmeta.commands.hold import HoldCluster, ReleaseCluster, ReleaseFiles, ReportFiles
 from etcdmeta.commands.holders import AddHolder, EndPull, ReportDamagedLeftovers
 from etcdmeta.commands.imports import AbortImport
 from etcdmeta.commands.job import PauseJob, ResumeJob
@@ -73,6 +73,7 @@ from etcdmeta.commands.problem import RecordProblem
 from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery, SetQueryUse
 from etcdmeta.commands.replication import BeginCatchUp, MarkMissedWrites, SetGateUse
 from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore
+from etcdmeta.commands.restore_doubts import DoubtShard, RecallNode, ReportShortfall
 from etcdmeta.commands.retarget import RetargetMoves
 from etcdmeta.commands.rollover import RollOverShardGroup
 from etcdmeta.commands.shard import (
@@ -439,8 +440,6 @@ def _commands(shard: int, other: int, source: int, target: int, another: int, le
         ReleaseCluster(epoch=1),
         ReportFiles(node_id=1, epoch=1, kept=(900, 901)),
         ReleaseFiles(node_id=1, epoch=1, shard_ids=(900,)),
-        RequestMerge(node_id=1, epoch=1),
-        ReportMerge(node_id=1, epoch=1, merged=((shard, 2),)),
         ExpireShardGroups(now=NOW + 31 * DAY, most=2),
         UntruncateShardGroups(group_ids=(4,)),
         StartPlan(plan_id=6),
@@ -464,6 +463,12 @@ BATCHES: tuple[tuple[Command, ...], ...] = (
     (StartPlan(plan_id=6), FinishPlan(plan_id=6)),
     (DeleteRecord(name="r"), SetRecord(database="metrics", name="new", text="2")),
     (AbortImport(import_id=1), AbortImport(import_id=1)),
+    (
+        AcceptRestore(epoch=5, generation=1000, highest={}, counters={}),
+        RecallNode(node_id=2, epoch=5, host="b:1"),
+        DoubtShard(shard_id=1, node_id=1, epoch=5, is_freed=True),
+        ReportShortfall(shard_id=1, node_id=1, epoch=5),
+    ),
     (DropDatabase(name="metrics"), CreateDatabase(name="metrics", replicas=3)),
     (CreateDatabase(name="new"), CreateShardGroup(database="new", at=NOW)),
     (DeleteShardGroup(group_id=1), CreateShardGroup(database="metrics", at=NOW)),

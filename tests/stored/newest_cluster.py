@@ -19,7 +19,7 @@ from etcdmeta.commands.deletion import BeginDeletion
 from etcdmeta.commands.doubts import RecordStart, ReportDoubts
 from etcdmeta.commands.drops import ConfirmDrops
 from etcdmeta.commands.file_check import AnswerFileCheck, RequestFileCheck
-from etcdmeta.commands.hold import ReportFiles, ReportMerge
+from etcdmeta.commands.hold import ReportFiles
 from etcdmeta.commands.holders import ReportDamagedLeftovers
 from etcdmeta.commands.job import PauseJob, ResumeJob
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
@@ -28,6 +28,7 @@ from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.problem import RecordProblem
 from etcdmeta.commands.query import SetQueryUse
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
+from etcdmeta.commands.restore_doubts import DoubtShard
 from etcdmeta.commands.shard import FailOwner
 from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.commands.verification import AnswerVerification, ReportFinding, ReportVerified, RequestVerification
@@ -133,9 +134,12 @@ def _drop_unseen(store):
 def _restore(store):
     store.accept_restore()
     epoch = store.snapshot().position.epoch
-    store.execute(ReportFiles(node_id=1, epoch=epoch, shards=(1, 900, 901), kept=(900, 901)))
+    shard = store.snapshot().shard(1)
+    known = {"known_epoch": 7, "known_generation": 9, "known_serving": (_find_other_node(store, shard),)}
+    store.execute(DoubtShard(shard_id=1, node_id=shard.owners[0].node_id, epoch=epoch, is_freed=True, **known))
+    checked = {"is_checked": True, "unlisted": ((2, "metrics", "autogen", NOW, NOW + DAY, (900, 901)),)}
+    store.execute(ReportFiles(node_id=1, epoch=epoch, shards=(1, 900, 901), kept=(900, 901), **checked))
     store.release_files(1, [901])
-    store.execute(ReportMerge(node_id=1, epoch=epoch, merged=((1, 2),), failed=((1, 3),), failure="no answer"))
     # Only a report of about 100,000 shards is packed, so the limit is lowered.
     with patch.object(codec, "_MAX_PLAIN_REPORT_BYTES", 0):
         store.execute(ReportFiles(node_id=2, epoch=epoch, shards=(902,), kept=(902,), is_final=True))

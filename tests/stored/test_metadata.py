@@ -142,9 +142,15 @@ def test_a_committed_operation_is_recognised(stored):
     assert (outcome.revision, outcome.result["group_ids"]) == (operation["revision"], [1])
 
 
+REMOVED_COMMANDS = {"request merge", "report merge"}
+"""Nobody can repeat them; see changes.md."""
+
+
 def test_fingerprints_are_recognised(stored):
     """During an upgrade, the previous release must also recognise those of today."""
     for text, wire in stored.read("fingerprints.json").items():
+        if wire["name"] in REMOVED_COMMANDS:
+            continue
         command = command_from_wire(ParseDict(wire, agent_pb2.Command()))
         assert command.has_fingerprint(bytes.fromhex(text)), command
         if stored.release in since("0.7"):

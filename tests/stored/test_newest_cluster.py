@@ -13,6 +13,10 @@ NOT_WRITTEN = {RecordKind.PROGRESS}
 UNUSED = {
     "Cluster.restore_notice",  # nobody can write to such a cluster
     "EpochStart.supersedes",  # needs two restores on different branches
+    "EpochStart.is_move",  # needs a second etcd
+    # Fields that only nodes of 0.7.0 write:
+    "FileReport.failed_shards", "FileReport.failed_sources", "FileReport.failure", "FileReport.merge",
+    "FileReport.merged_shards", "FileReport.merged_sources",
     # Fields that every release has:
     "Cluster.generation_base", "Cluster.ledger_floor", "Cluster.read_only", "Generation.operation_ids",
     "Import.first_user", "Import.planned_at", "Import.raised", "Import.users", "Liveness.agent_address",
