@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path
-from typing import Protocol, runtime_checkable
+from typing import Protocol, cast, runtime_checkable
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.callbacks import await_callback
@@ -164,9 +164,9 @@ class JobContext:
         self.can_measure = getattr(transfer, "can_measure_shards", False) is True
 
     def _find_noting(self, gate: DropGate) -> Noting:
-        """The gate of a database in another process keeps no notes, so they are beside the file of grace periods."""
-        if (doubts := find_gate_doubts(gate)) is not None:
-            return doubts.noting
+        """The agent's stand-in brings its own. For any other, they are beside the file of grace periods."""
+        if (noting := getattr(find_gate_doubts(gate) or gate, "noting", None)) is not None:
+            return cast("Noting", noting)
         path = None if self.grace_file is None else self.grace_file.with_name(f"{self.grace_file.name}.shards")
         return Noting(self.store, self.node_id, ShardNotes(path))
 

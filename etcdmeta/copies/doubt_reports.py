@@ -17,7 +17,7 @@ from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.starts_record import MAX_DOUBT_IDS, MAX_WRITTEN_SHARDS, NO_LIST, DoubtReport
 from etcdmeta.replication.gate_start import read_current
-from etcdmeta.replication.noting import is_check_due
+from etcdmeta.replication.noting import must_report_files_first
 from etcdmeta.store.listeners import Publication
 
 log = logging.getLogger(__name__)
@@ -75,7 +75,7 @@ class DoubtReporting(NodeJob):
         snapshot = context.store.latest()
         if snapshot.cluster is None or snapshot.has_unaccepted_restore:
             return False
-        if _would_stop_reads(snapshot, context.node_id):
+        if must_report_files_first(snapshot, context.node_id):
             return False
         if question is None or (self.doubts and question.asked_revision and question.epoch != snapshot.cluster.epoch):
             snapshot = read_current(context.store, None)
@@ -146,11 +146,6 @@ class DoubtReporting(NodeJob):
             "written_since": since,
             "written_shards": tuple(sorted(written)),
         }
-
-
-def _would_stop_reads(snapshot: Snapshot, node_id: int) -> bool:
-    """A node that joins or is upgraded after a restore reports its files first, so that nobody has to await it."""
-    return is_check_due(snapshot, node_id) and find_stored_report(snapshot, node_id) is None
 
 
 def _shows_same(stored: DoubtReport, report: DoubtReport) -> bool:

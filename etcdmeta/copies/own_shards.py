@@ -43,7 +43,7 @@ class ShardsWithHolders:
     It reads only the groups that have changed. Call its methods in a thread.
     """
 
-    def __init__(self, node_id: int) -> None:
+    def __init__(self, node_id: int | None) -> None:
         self._node_id = node_id
         self._groups: PersistentMap[int, PolicyChildRow] = EMPTY_MAP
         self._found: dict[int, list[int]] = {}
@@ -51,15 +51,18 @@ class ShardsWithHolders:
 
     def find(self, snapshot: Snapshot) -> list[tuple[Shard, ShardOwner]]:
         """Those at which the node must pull, each with its record, the newest first."""
-        owned = ((shard, shard.owner(self._node_id)) for shard in self._list_shards(snapshot))
+        assert self._node_id is not None
+        owned = ((shard, shard.owner(self._node_id)) for shard in self.list_shards(snapshot))
         return [(shard, owner) for shard, owner in owned if owner is not None and (owner.holders or owner.lacks_points)]
 
     def find_held(self, snapshot: Snapshot) -> list[Shard]:
         """Those of which the node is a holder, and no owner."""
-        unowned = (shard for shard in self._list_shards(snapshot) if shard.owner(self._node_id) is None)
+        assert self._node_id is not None
+        unowned = (shard for shard in self.list_shards(snapshot) if shard.owner(self._node_id) is None)
         return [shard for shard in unowned if list_lacking_owners(shard, self._node_id)]
 
-    def _list_shards(self, snapshot: Snapshot) -> list[Shard]:
+    def list_shards(self, snapshot: Snapshot) -> list[Shard]:
+        """Those of both kinds. Without a ``node_id``, those of all nodes."""
         groups = snapshot.tables.groups
         for group_id in groups.keys_that_differ(self._groups):
             self._found.pop(group_id, None)
@@ -71,7 +74,7 @@ class ShardsWithHolders:
 
     def _takes_part(self, shard: pb.Shard) -> bool:
         pulling = (owner for owner in shard.owners if owner.holders or owner.lacks_points)
-        return any(self._node_id in (owner.node_id, *owner.holders) for owner in pulling)
+        return any(self._node_id in (None, owner.node_id, *owner.holders) for owner in pulling)
 
 
 def _is_incomplete(stored: pb.ShardOwner) -> bool:

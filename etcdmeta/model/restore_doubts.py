@@ -67,11 +67,22 @@ def applies_to(unlisted: UnlistedRange, policy: PolicyView) -> bool:
     return (unlisted.database, unlisted.policy) in (("", ""), (policy.database.name, policy.name))
 
 
+def describe_awaited(node_ids: list[int]) -> str:
+    return f"all shards are in doubt after a restore, until the files of {name_nodes(node_ids)} are reported"
+
+
+def describe_unlisted(node_id: int, unlisted: UnlistedRange) -> str:
+    return (
+        f"node {node_id} has files of shard {list_some(unlisted.shards)}, which the restored metadata lacks: "
+        f"{format_time(unlisted.start)} to {format_time(unlisted.end)}"
+    )
+
+
 def require_reports(snapshot: Snapshot) -> None:
     """Raises `ShardUnavailable` while a node has not reported its files after a restore."""
     if awaited := list_awaited_nodes(snapshot):
         raise ShardUnavailable(
-            f"all shards are in doubt after a restore, until the files of {name_nodes(awaited)} are reported",
+            describe_awaited(awaited),
             value=awaited[0],
             rule=RESTORE_RULE,
             remedy=f"try again; start each node that is down, or see `etcdmeta node show {awaited[0]}` if it is gone",
@@ -83,8 +94,7 @@ def require_listed(snapshot: Snapshot, policy: PolicyView, start: int, end: int)
     for node_id, unlisted in list_unlisted_ranges(snapshot):
         if start < unlisted.end and unlisted.start < end and applies_to(unlisted, policy):
             raise ShardUnavailable(
-                f"node {node_id} has files of shard {list_some(unlisted.shards)}, which the restored metadata lacks: "
-                f"{format_time(unlisted.start)} to {format_time(unlisted.end)}",
+                describe_unlisted(node_id, unlisted),
                 value=unlisted.shards[0],
                 rule="a read without their points would be incomplete",
                 remedy="read another time; `etcdmeta cluster files` shows how to get them back or give them up",

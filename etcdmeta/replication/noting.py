@@ -27,6 +27,11 @@ def is_check_due(snapshot: Snapshot, node_id: int) -> bool:
     return report is None or not report.is_checked
 
 
+def must_report_files_first(snapshot: Snapshot, node_id: int) -> bool:
+    """A node that joins or is upgraded after a restore reports its files before its doubts, so nobody awaits it."""
+    return is_check_due(snapshot, node_id) and find_stored_report(snapshot, node_id) is None
+
+
 class Noting:
     """Changes the `ShardNotes` of a node. All methods block. Only one thread may `follow`."""
 
@@ -40,8 +45,13 @@ class Noting:
         self._held_back: set[int] = set()
         """The groups with notes that are later than the metadata."""
 
-    def note_owned(self, shard_id: int) -> None:
-        """Before the node stores points of a shard. Older files stay without a note until they are checked."""
+    def note_owned(self, *shard_ids: int) -> None:
+        """Before the node stores points of these shards. Older files stay without a note until they are checked."""
+        for shard_id in shard_ids:
+            self._add_first_note(shard_id)
+        self.notes.save()
+
+    def _add_first_note(self, shard_id: int) -> None:
         snapshot, note = self._store.latest(), self.notes.find(shard_id)
         if (note is None or note.is_freed) and (current := read_note(snapshot, shard_id)) is not None:
             start = snapshot.cluster.epoch_start if snapshot.cluster else None
@@ -49,7 +59,6 @@ class Noting:
             is_first = note is None and (is_new or not is_check_due(snapshot, self._node_id))
             if is_first or self._can_follow(snapshot):
                 self.notes.change(shard_id, partial(self._follow_shard, snapshot, current))
-        self.notes.save()
 
     def note_freed(self, shard_id: int) -> bool:
         """Before the node deletes the files of a shard. Returns whether the note is saved."""

@@ -4,7 +4,7 @@ Between nodes it speaks the wire of etcdmeta/docs/wire.md, so that it can share 
 a list of time, series, field, version and value. `program.py` runs it as a process, with /write and /read for clients.
 
 It does what every node must do. `checked_node.py` adds damage and sharing rows, and `doubting_node.py` the pulls
-after a crash or a loss.
+after a crash, a loss or a restore.
 """
 
 import fcntl
@@ -37,6 +37,7 @@ READ_PATIENCE_SECONDS = 0.5
 STALL_MEMORY_SECONDS = 10
 MAX_EXTRA_READS = 4
 PAUSE = 0.05
+ALL_TIMES = range(-(2**63), 2**63)
 KEPT_CLASSES = []
 EXCLUSIVE = ("drop", "salvage")
 """These requests remove data, so they run alone on their shard."""
@@ -385,22 +386,24 @@ class Node:
         mark = {"shard_id": shard.id, "attempt": owner.attempt, "stored_on": stored_on}
         self.call_and_wait("MarkOwner", node_id=owner.node_id, marks=[mark], reason="missed writes")
 
-    def read(self, database, *, consistent=True):
-        """The rows of all times. Unless it is ``consistent``, the read needs no etcd, and may miss rows."""
+    def read(self, database, *, consistent=True, times=ALL_TIMES):
+        """The rows in a range of time. Unless it is ``consistent``, the read needs no etcd, and may miss rows."""
         if consistent:
             self.call_and_wait("CurrentVersion")
-        return self.read_database(self.map, database, consistent=consistent)
+        return self.read_database(self.map, database, consistent=consistent, times=times)
 
-    def read_database(self, used, database, *, consistent=True):
+    def read_database(self, used, database, *, consistent=True, times=ALL_TIMES):
         policy, groups = used.default_groups(database)
         if policy is None:
             raise Refusal("DATABASE_NOT_FOUND")
-        if policy.incomplete:
+        if self.is_incomplete(policy, times):
             raise Refusal("SHARD_UNAVAILABLE")
-        shards = [(group, shard) for group in groups for shard in group.shards]
-        return keep_newest(
-            row for group, shard in shards for row in self.read_shard(used, group, shard, consistent=consistent)
-        )
+        shards = [(group, shard) for group in groups if overlaps(group, times) for shard in group.shards]
+        rows = (row for group, shard in shards for row in self.read_shard(used, group, shard, consistent=consistent))
+        return keep_newest(row for row in rows if row[0] in times)
+
+    def is_incomplete(self, policy, times):
+        return policy.incomplete and (not policy.gaps or any(overlaps(gap, times) for gap in policy.gaps))
 
     def read_shard(self, used, group, shard, *, consistent=True):
         def rank(owner):
@@ -588,6 +591,10 @@ class Node:
             os.fsync(file.fileno())
         new.replace(self.folder / name)
         os.fsync(self.directory)
+
+
+def overlaps(span, times):
+    return span.start < times.stop and times.start < span.end
 
 
 def must_wait(request, other):

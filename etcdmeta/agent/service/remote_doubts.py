@@ -19,11 +19,12 @@ from etcdmeta.agent.service.remote_transfer import RemoteTransfer
 from etcdmeta.commands.doubts import RecordStart
 from etcdmeta.copies.own_shards import ShardsWithHolders
 from etcdmeta.errors import EtcdMetaError, Fenced, InvalidInput, Refused, StoreClosed
-from etcdmeta.model.doubts import find_doubt_after_loss, judge_doubt
+from etcdmeta.model.doubts import find_doubt_after_loss, is_unreported, judge_doubt, list_awaited_nodes
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.starts_record import DoubtReport, find_doubts_at_start
 from etcdmeta.replication.doubts import Doubts
+from etcdmeta.replication.noting import is_check_due, must_report_files_first
 from etcdmeta.rpc.pb import node_pb2 as pb
 from etcdmeta.store import Fence, MetaStore
 from etcdmeta.store.listeners import Publication
@@ -90,7 +91,17 @@ class RemoteDoubts:
 
     def guard(self, fence: Fence | None) -> Fence | None:
         """The fence for the jobs. Until `confirm`, a report could replace doubts that the cache lacks. Blocks."""
+        if fence is not None and not self._is_recorded.is_set() and self._reports_only_files():
+            return fence
         return fence if fence is not None and self._is_recorded.wait(_RETRY_SECONDS) else None
+
+    def _reports_only_files(self) -> bool:
+        """Whether the report after a restore is due while neither the start nor the doubts can be recorded."""
+        snapshot = self._store.latest()
+        is_read_only = snapshot.cluster is not None and snapshot.cluster.read_only
+        if is_read_only and is_check_due(snapshot, self._node_id):
+            return not self.is_outdated()
+        return must_report_files_first(snapshot, self._node_id)
 
     # --- `DoubtKeeper` describes these methods.
 
@@ -169,7 +180,10 @@ class StartRecording:
     def _try_to_record(self) -> None:
         if (fence := self._fence()) is None:
             raise Fenced(f"node {self._command.node_id} is not live at the moment")
-        if not self._command.is_done(current := self._store.read_consistent()):
+        current = self._store.read_consistent()
+        if self._command.start_id and must_report_files_first(current, self._command.node_id):
+            self._closed.wait(_RETRY_SECONDS)
+        elif not self._command.is_done(current):
             self._store.execute(self._command, fence=fence)
         elif self._unconfirmed is not None:
             self._unconfirmed.confirm(current)
@@ -193,7 +207,8 @@ class MapDoubts:
         keeper, tables = self._find_keeper(), snapshot.tables
         kept = keeper.doubts if keeper is not None and keeper.applies_to(self._start, snapshot) else None
         changes = None if kept is None else kept.changes
-        basis = (kept, tables.groups, tables.nodes, tables.liveness, tables.starts, tables.leftovers)
+        of_nodes = tables.nodes, tables.liveness, tables.starts, tables.leftovers, tables.file_reports
+        basis = (kept, tables.cluster, tables.groups, *of_nodes)
         doubts = _load_doubts(snapshot, self._node_id, self._start) if kept is None else kept
         # By identity, because comparing the groups would read all of them.
         if not (self._basis and changes == self._changes and all(map(is_, basis, self._basis))):
@@ -206,6 +221,9 @@ class MapDoubts:
         return described
 
     def _list_shards(self, snapshot: Snapshot, doubts: Doubts) -> pb.Doubts:
+        if list_awaited_nodes(snapshot) or is_unreported(snapshot, self._node_id):
+            rows = snapshot.tables.groups.values()
+            return pb.Doubts(must_pull=[i for row in rows for i in snapshot.find_owned_shards(row, self._node_id)])
         must_pull: dict[int, bool] = {}
         for copy in doubts.list_copies(snapshot) if doubts else ():
             if found := find_live_shard(snapshot, copy.shard_id):

@@ -12,6 +12,7 @@ from etcdmeta.copies.context import DoubtKeeper
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import find_count_without_push
 from etcdmeta.replication.marks import shorten_reason
+from etcdmeta.replication.noting import Noting
 
 log = logging.getLogger("etcdmeta.agent")
 
@@ -21,6 +22,7 @@ class RemoteGate:
     """For a database that reports no damage."""
 
     node_id: int
+    noting: Noting
     doubt_keeper: DoubtKeeper | None = None
 
     def drop(self, shard_id: int) -> AbstractAsyncContextManager[int]:
@@ -30,8 +32,9 @@ class RemoteGate:
 class RemoteDamageGate:
     """A thread-safe `DamageGate` for one stream. The database stores its damage, and lists it for the next."""
 
-    def __init__(self, node_id: int, doubt_keeper: DoubtKeeper | None = None) -> None:
+    def __init__(self, node_id: int, noting: Noting, doubt_keeper: DoubtKeeper | None = None) -> None:
         self.node_id = node_id
+        self.noting = noting
         self.doubt_keeper = doubt_keeper
         self._lock = threading.Lock()
         self._reasons: dict[int, str] = {}

@@ -7,8 +7,9 @@ from collections.abc import Callable
 
 from etcdmeta.agent.limits import Limits
 from etcdmeta.agent.service.dispatcher import Call
+from etcdmeta.agent.service.read_gaps import ReadGaps
 from etcdmeta.agent.service.remote_doubts import MapDoubts, parse_start
-from etcdmeta.agent.service.shard_map import encode_update, map_version
+from etcdmeta.agent.service.shard_map import MapSource, encode_update, map_version
 from etcdmeta.agent.service.watchcache import WatchCache
 from etcdmeta.commands.base import check_reason
 from etcdmeta.commands.replication import Mark
@@ -39,7 +40,9 @@ class RoutingMethods:
         watch_cache: WatchCache,
         limits: Limits,
         follow_doubts: Callable[[Call, pb.Start], MapDoubts],
+        note_new_shards: Callable[[], None],
     ) -> None:
+        self._note_new_shards = note_new_shards
         self._follow_doubts = follow_doubts
         self._store = store
         self._watch_cache = watch_cache
@@ -49,18 +52,25 @@ class RoutingMethods:
 
     async def watch_shard_map(self, call: Call, request: pb.WatchShardMapRequest) -> None:
         """Each update leads to the newest snapshot, so a slow client skips versions and needs no queue."""
-        cache, sent, sent_offset, sent_at = self._watch_cache, None, 0, 0.0
+        cache, sent_offset, sent_at = self._watch_cache, 0, 0.0
+        sent: MapSource | None = None
         doubts = None if (start := parse_start(request)) is None else self._follow_doubts(call, start)
+        gaps = ReadGaps()
         while True:
             snapshot, offset = cache.latest()
-            if snapshot is sent and time.monotonic() - sent_at < self._limits.heartbeat * 0.75:
+            is_sent = sent is not None and sent.snapshot is snapshot
+            if is_sent and time.monotonic() - sent_at < self._limits.heartbeat * 0.75:
                 await cache.wait_for_batch()
                 continue
             cache.check_max_age()
-            if sent is None or is_other_history(sent, snapshot) or sent.unreadable != snapshot.unreadable:
-                await self._send_whole_map(call, snapshot)
-            elif snapshot is not sent:
-                await self._send_entries(call, sent, snapshot, cache.log.groups_after(sent_offset))
+            if not is_sent:
+                groups = None if sent is None else cache.log.groups_after(sent_offset)
+                source = await self._encoders.run(self._prepare_map, snapshot, gaps)
+                if sent is None or _needs_whole_map(sent.snapshot, snapshot):
+                    await self._send_whole_map(call, source)
+                else:
+                    await self._send_entries(call, sent, source, groups)
+                sent = source
             last = pb.ShardMapUpdate(version=map_version(snapshot), held=snapshot.is_held, freshness=cache.freshness())
             if doubts is not None:
                 last.doubts.CopyFrom(await self._encoders.run(doubts.describe, snapshot))
@@ -69,9 +79,13 @@ class RoutingMethods:
             except ClusterProblem as problem:
                 last.problem = problem.message
             await call.write_chunk(last.SerializeToString())
-            sent, sent_offset, sent_at = snapshot, offset, time.monotonic()
+            sent_offset, sent_at = offset, time.monotonic()
 
-    async def _send_whole_map(self, call: Call, snapshot: Snapshot) -> None:
+    def _prepare_map(self, snapshot: Snapshot, gaps: ReadGaps) -> MapSource:
+        self._note_new_shards()
+        return MapSource(snapshot, gaps.find(snapshot))
+
+    async def _send_whole_map(self, call: Call, source: MapSource) -> None:
         if self._whole_maps >= self._limits.max_encoded_snapshots:
             raise TooManyRequests(
                 f"this agent is already sending {self._whole_maps} complete shard maps",
@@ -81,12 +95,12 @@ class RoutingMethods:
             )
         self._whole_maps += 1
         try:
-            await self._send_entries(call, None, snapshot, set())
+            await self._send_entries(call, None, source, set())
         finally:
             self._whole_maps -= 1
 
     async def _send_entries(
-        self, call: Call, before: Snapshot | None, after: Snapshot, groups: set[int] | None
+        self, call: Call, before: MapSource | None, after: MapSource, groups: set[int] | None
     ) -> None:
         pieces = encode_update(before, after, groups, self._limits.piece_bytes)
         while piece := await self._encoders.run(next, pieces, b""):
@@ -115,6 +129,10 @@ class RoutingMethods:
             commit_marks, self._store, request.node_id, marks, request.reason, call.remaining_seconds
         )
         return map_version(self._store.latest())
+
+
+def _needs_whole_map(sent: Snapshot, snapshot: Snapshot) -> bool:
+    return is_other_history(sent, snapshot) or sent.unreadable != snapshot.unreadable
 
 
 def _has_objector(snapshot: Snapshot, node_id: int, mark: pb.MarkOwnerRequest.Mark) -> bool:

@@ -67,7 +67,7 @@ class AgentServer:
         unary = UnaryMethods(store, cache, freshness_check, info)
         node_keys = NodeKeys(store, info, certificates)
         tasks = TaskMethods(store, cache, info, certificates)
-        routing = RoutingMethods(store, cache, limits, tasks.follow_doubts)
+        routing = RoutingMethods(store, cache, limits, tasks.follow_doubts, tasks.note_new_shards)
         methods: dict[str, Method] = {
             "Fetch": streaming.fetch,
             "Watch": streaming.watch,

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cache, lru_cache, partial
 from itertools import starmap
+from typing import NamedTuple
 
+from etcdmeta.agent.service.read_gaps import Gap, Gaps, PolicyKey
 from etcdmeta.commands.base import find_unreadable_keys
 from etcdmeta.model.changed_groups import find_groups_of_changed_policies
 from etcdmeta.model.doubts import find_report
 from etcdmeta.model.entities import ShardOwner, find_min_copies
 from etcdmeta.model.names import text_to_bytes
-from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.model.tables import Tables
 from etcdmeta.records import keys
@@ -19,6 +21,13 @@ from etcdmeta.records.codec import decode_owner, parse_group, summarise_group
 from etcdmeta.records.pb import records_pb2
 from etcdmeta.replication.tickets import find_count_revision, find_return_revision
 from etcdmeta.rpc.pb import node_pb2 as pb
+
+
+class MapSource(NamedTuple):
+    """All that a map is made of."""
+
+    snapshot: Snapshot
+    gaps: Gaps
 
 
 def map_version(snapshot: Snapshot) -> pb.MapVersion:
@@ -29,7 +38,7 @@ def map_version(snapshot: Snapshot) -> pb.MapVersion:
 
 
 def encode_update(
-    before: Snapshot | None, after: Snapshot, groups: set[int] | None, piece_bytes: int
+    before: MapSource | None, after: MapSource, groups: set[int] | None, piece_bytes: int
 ) -> Iterator[bytes]:
     """The messages of an update, without its last one. Both snapshots must have the same quarantined records.
 
@@ -45,7 +54,8 @@ def encode_update(
         yield bytes(piece)
 
 
-def _changed_entries(before: Snapshot | None, after: Snapshot, groups: set[int] | None) -> Iterator[pb.ShardMapUpdate]:
+def _changed_entries(sent: MapSource | None, source: MapSource, groups: set[int] | None) -> Iterator[pb.ShardMapUpdate]:
+    before, after = None if sent is None else sent.snapshot, source.snapshot
     old, new = Tables() if before is None else before.tables, after.tables
     if before is None:
         yield pb.ShardMapUpdate(replace=True)
@@ -57,8 +67,8 @@ def _changed_entries(before: Snapshot | None, after: Snapshot, groups: set[int] 
             yield pb.ShardMapUpdate(nodes=[node])
     groups = set(new.groups.keys_that_differ(old.groups) if groups is None else groups)
     replicas_of = cache(partial(_replicas, after))
-    for database_id in new.databases.keys_that_differ(old.databases):
-        had, has = _policies(before, database_id), _policies(after, database_id)
+    for database_id in {*new.databases.keys_that_differ(old.databases), *_find_changed_gaps(sent, source)}:
+        had, has = _policies(sent, database_id), _policies(source, database_id)
         changed = [policy for policy in has.values() if policy != had.get(policy.id)]
         yield pb.ShardMapUpdate(policies=changed, removed_policies=had.keys() - has.keys())
         for policy_id in had.keys() & has.keys():
@@ -67,6 +77,12 @@ def _changed_entries(before: Snapshot | None, after: Snapshot, groups: set[int] 
     groups.update(find_groups_of_changed_policies(old, new))
     for group_id in groups:
         yield _group_entry(after, group_id, replicas_of)
+
+
+def _find_changed_gaps(sent: MapSource | None, source: MapSource) -> set[int]:
+    """The ids of their databases."""
+    old, new = {} if sent is None else sent.gaps, source.gaps
+    return set() if old is new else {key.database_id for key in {*old, *new} if old.get(key) != new.get(key)}
 
 
 def _replicas(snapshot: Snapshot, database_id: int, policy_id: int) -> int:
@@ -87,19 +103,26 @@ def _node(snapshot: Snapshot, node_id: int) -> pb.MapNode:
     )
 
 
-def _policies(snapshot: Snapshot | None, database_id: int) -> dict[int, pb.MapPolicy]:
-    if snapshot is None or (table := snapshot.tables.databases.get(database_id)) is None or table.info is None:
+def _policies(source: MapSource | None, database_id: int) -> dict[int, pb.MapPolicy]:
+    if source is None or (table := source.snapshot.tables.databases.get(database_id)) is None or table.info is None:
         return {}
     return {
-        policy.id: pb.MapPolicy(
-            id=policy.id,
-            database=text_to_bytes(policy.database.name),
-            name=text_to_bytes(policy.name),
-            is_default=policy.is_default,
-            incomplete=bool(find_unreadable_keys(snapshot, *keys.groups_range(database_id, policy.id))),
-        )
-        for policy in snapshot.database_by_id(database_id).policies()
+        policy.id: _policy(source.snapshot, policy, source.gaps.get(PolicyKey(database_id, policy.id), ()))
+        for policy in source.snapshot.database_by_id(database_id).policies()
     }
+
+
+def _policy(snapshot: Snapshot, policy: PolicyView, gaps: Sequence[Gap]) -> pb.MapPolicy:
+    """A group that cannot be decoded may have points of any time, so no gap limits the reads that fail."""
+    is_unreadable = bool(find_unreadable_keys(snapshot, *keys.groups_range(policy.database.id, policy.id)))
+    return pb.MapPolicy(
+        id=policy.id,
+        database=text_to_bytes(policy.database.name),
+        name=text_to_bytes(policy.name),
+        is_default=policy.is_default,
+        incomplete=is_unreadable or bool(gaps),
+        gaps=[] if is_unreadable else [pb.MapPolicy.Gap(**gap._asdict()) for gap in gaps],
+    )
 
 
 def _group_entry(snapshot: Snapshot, group_id: int, replicas_of: Callable[[int, int], int]) -> pb.ShardMapUpdate:
@@ -123,7 +146,7 @@ def _group_entry(snapshot: Snapshot, group_id: int, replicas_of: Callable[[int, 
         ]
         owners, min_copies, sources = _owners(replicas, *facts)
         added = shards.add(id=shard.id, token=shard.last_attempt, owners=owners, min_copies=min_copies)
-        if sources or shard.data_losses:
+        if sources or shard.data_losses or shard.HasField("restore_doubt"):
             added.pull_sources.extend(sorted({*sources, *_list_holders(shard)}))
     return entry
 

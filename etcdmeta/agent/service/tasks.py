@@ -14,6 +14,7 @@ from etcdmeta.agent.service.dispatcher import Call
 from etcdmeta.agent.service.node_keys import is_own_process
 from etcdmeta.agent.service.remote_doubts import MapDoubts, RemoteDoubts, StartRecording, parse_start
 from etcdmeta.agent.service.remote_gate import RemoteDamageGate, RemoteGate
+from etcdmeta.agent.service.remote_notes import RemoteNotes
 from etcdmeta.agent.service.remote_transfer import OpenTask, RemoteTransfer
 from etcdmeta.agent.service.watchcache import WatchCache
 from etcdmeta.agent.status import AgentInfo
@@ -33,6 +34,7 @@ from etcdmeta.replication.gate_file import Floor
 from etcdmeta.replication.gate_start import ShardFiles, check_identity, create_floor
 from etcdmeta.rpc.pb import node_pb2 as pb
 from etcdmeta.store import MetaStore
+from etcdmeta.threads import run_in_thread
 
 MAX_COPIES_AT_ONCE = 64
 _CHECK_SECONDS = 0.25
@@ -58,9 +60,22 @@ class TaskMethods:
         """That of the open stream, if the database knows doubt."""
         self._copying: Copying | None = None
         """That of the latest stream."""
+        self._notes: RemoteNotes | None = None
+        """None until a database has acted for the node."""
 
     def follow_doubts(self, call: Call, start: pb.Start) -> MapDoubts:
-        return MapDoubts(self._identify(call), start, lambda: self._keeper)
+        node_id = self._identify(call)
+        self._keep_notes(node_id)
+        return MapDoubts(node_id, start, lambda: self._keeper)
+
+    def note_new_shards(self) -> None:
+        """Any thread may call this. See `RemoteNotes`."""
+        if self._notes is not None:
+            self._notes.note_new_shards()
+
+    def _keep_notes(self, node_id: int) -> RemoteNotes:
+        self._notes = self._notes or RemoteNotes(self._store, node_id, self._info.grace_file)
+        return self._notes
 
     async def create_floor(self, call: Call, request: pb.CreateFloorRequest) -> pb.Floor:
         """The gate is recorded only by `watch_tasks`, when the database has stored the floor."""
@@ -84,6 +99,7 @@ class TaskMethods:
         verify_every, start = _parse_period(request), parse_start(request)
         floor = Floor(*(getattr(request.floor, name) for name in Floor._fields))
         check_identity(floor, self._store.latest(), node_id, _FLOOR_NAME)
+        noting = await run_in_thread(self._keep_notes(node_id).load)
         self._require_no_stream()
         if self._copying is not None and self._copying.is_running:
             raise Unavailable("the tasks of the previous stream are still ending", remedy="try again in a moment")
@@ -97,14 +113,14 @@ class TaskMethods:
             self._store, node_id, send, can_share=request.can_share, can_measure=request.can_measure
         )
         keeper = None if start is None else RemoteDoubts(self._store, node_id, start, transfer)
-        damage_gate = RemoteDamageGate(node_id, keeper) if request.can_salvage else None
+        damage_gate = RemoteDamageGate(node_id, noting, keeper) if request.can_salvage else None
         if damage_gate is not None:
             _add_damage(damage_gate, request.damaged)
         copying = Copying(
             self._store,
             node_id,
             transfer,
-            gate=damage_gate or RemoteGate(node_id, keeper),
+            gate=damage_gate or RemoteGate(node_id, noting, keeper),
             fence=self._info.fence if keeper is None else lambda: keeper.guard(self._info.fence()),
             at_once=at_once,
             grace=None if grace == math.inf else grace,

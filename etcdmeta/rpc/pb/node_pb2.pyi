@@ -71,18 +71,29 @@ class MapNode(_message.Message):
     def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., down: _Optional[bool] = ..., starts_revision: _Optional[int] = ..., live_revision: _Optional[int] = ..., crash_revision: _Optional[int] = ...) -> None: ...
 
 class MapPolicy(_message.Message):
-    __slots__ = ("id", "database", "name", "is_default", "incomplete")
+    __slots__ = ("id", "database", "name", "is_default", "incomplete", "gaps")
+    class Gap(_message.Message):
+        __slots__ = ("start", "end", "reason")
+        START_FIELD_NUMBER: _ClassVar[int]
+        END_FIELD_NUMBER: _ClassVar[int]
+        REASON_FIELD_NUMBER: _ClassVar[int]
+        start: int
+        end: int
+        reason: str
+        def __init__(self, start: _Optional[int] = ..., end: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
     ID_FIELD_NUMBER: _ClassVar[int]
     DATABASE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     IS_DEFAULT_FIELD_NUMBER: _ClassVar[int]
     INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    GAPS_FIELD_NUMBER: _ClassVar[int]
     id: int
     database: bytes
     name: bytes
     is_default: bool
     incomplete: bool
-    def __init__(self, id: _Optional[int] = ..., database: _Optional[bytes] = ..., name: _Optional[bytes] = ..., is_default: _Optional[bool] = ..., incomplete: _Optional[bool] = ...) -> None: ...
+    gaps: _containers.RepeatedCompositeFieldContainer[MapPolicy.Gap]
+    def __init__(self, id: _Optional[int] = ..., database: _Optional[bytes] = ..., name: _Optional[bytes] = ..., is_default: _Optional[bool] = ..., incomplete: _Optional[bool] = ..., gaps: _Optional[_Iterable[_Union[MapPolicy.Gap, _Mapping]]] = ...) -> None: ...
 
 class MapGroup(_message.Message):
     __slots__ = ("id", "policy_id", "start", "end", "write_end", "revision", "shards")
