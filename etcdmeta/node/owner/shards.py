@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from functools import partial
 from typing import NamedTuple
 
@@ -11,7 +11,7 @@ from etcdmeta import clock
 from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.dataplane.write_queue import Reports, WriteQueue
-from etcdmeta.errors import NodeBusy, ShardDamaged, ShardUnavailable, WaitTimedOut
+from etcdmeta.errors import NodeBusy, ShardUnavailable, WaitTimedOut
 from etcdmeta.node.data.batches import Batch, join_batches
 from etcdmeta.node.data.digests import Comparison, find_runs
 from etcdmeta.node.data.pages import PAGE_BYTES, PageBudget
@@ -26,7 +26,7 @@ from etcdmeta.node.owner.whole_files import GuardedFiles
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.replication import Admission, Gate, Ticket
-from etcdmeta.replication.tickets import MERGE_TOKEN, PULL_ANY_TOKEN
+from etcdmeta.replication.tickets import PULL_ANY_TOKEN
 
 
 class Differences(NamedTuple):
@@ -34,10 +34,6 @@ class Differences(NamedTuple):
 
     ranges: list[int]
     pages: OwnerPages
-
-
-class ExportIncomplete(ShardUnavailable):
-    """A damaged copy has given a merge all that it can. The receiver gets this error even after the first rows."""
 
 
 class GuardedShards:
@@ -115,8 +111,7 @@ class GuardedShards:
         yield answer
 
     def export(self, ticket: Ticket, start: int, end: int) -> OwnerPages:
-        pages = self._scan(self._gate.export, ticket, start, end, Purpose.BACKGROUND)
-        return self._continue_after_damage(ticket, pages)
+        return self._scan(self._gate.export, ticket, start, end, Purpose.BACKGROUND)
 
     def read_differences(self, ticket: Ticket, comparison: Comparison) -> AbstractAsyncContextManager[Differences]:
         """Compares for a verification. The asker may delete its rows then, so equal digests must be of intact rows."""
@@ -126,14 +121,8 @@ class GuardedShards:
     async def export_differences(self, ticket: Ticket, comparison: Comparison) -> AsyncIterator[Differences]:
         """Compares for a copy, which checks only the rows that are sent. Raises `NodeBusy` while older writes wait."""
         try:
-            async with AsyncExitStack() as stack:
-                try:
-                    comparing = self._compare(self._gate.export, ticket, comparison, checks_rows=False)
-                    ranges, pages = await stack.enter_async_context(comparing)
-                    pages = self._continue_after_damage(ticket, pages)
-                except ShardDamaged as damage:
-                    ranges, pages = list(range(len(comparison.digests))), self._answer_damage(ticket, damage)
-                yield Differences(ranges, await stack.enter_async_context(aclosing(pages)))
+            async with self._compare(self._gate.export, ticket, comparison, checks_rows=False) as differences:
+                yield differences
         except WaitTimedOut as error:
             raise NodeBusy(error.message, value=ticket.shard_id, remedy=error.remedy) from error
 
@@ -144,41 +133,6 @@ class GuardedShards:
                 return await self._shards.digests.list_all(shard_id)
         except WaitTimedOut as error:
             raise NodeBusy(error.message, value=ticket.shard_id, remedy=error.remedy) from error
-
-    async def _continue_after_damage(self, ticket: Ticket, pages: OwnerPages) -> OwnerPages:
-        try:
-            async with aclosing(pages):
-                async for page in pages:
-                    yield page
-        except ShardDamaged as damage:
-            async with aclosing(self._answer_damage(ticket, damage)) as intact_pages:
-                async for page in intact_pages:
-                    yield page
-
-    def _answer_damage(self, ticket: Ticket, damage: ShardDamaged) -> OwnerPages:
-        """Returns the intact rows for a merge. Raises the damage for a copy, which needs a complete source."""
-        if ticket.token != MERGE_TOKEN:
-            raise damage
-        return self._export_intact_rows(ticket, damage)
-
-    async def _export_intact_rows(self, ticket: Ticket, damage: ShardDamaged) -> OwnerPages:
-        """Yields all intact rows, in any order. It ends with an error, so that nobody takes them for all rows."""
-        shards = self._shards
-        async with self._gate.export(ticket) as shard_id:
-            intact = shards.open_intact_rows(shard_id)
-            resume = self._gate.prepare_resume(ticket)
-        # Only a scan shows whether rows are out of order.
-        async with aclosing(_read_inside_gate(shards.valid_pages(intact), resume)) as pages:
-            async for _ in pages:
-                yield WORKING
-        async with aclosing(_read_inside_gate(shards.intact_pages(intact), resume)) as pages:
-            async for page in pages:
-                try:
-                    intact.require_fit_to_give()
-                except ShardDamaged as refusal:
-                    raise ExportIncomplete(refusal.message) from None
-                yield page
-        raise ExportIncomplete(f"its copy gave only its intact rows, because {damage.message}")
 
     @asynccontextmanager
     async def _compare(

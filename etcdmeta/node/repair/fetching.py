@@ -168,7 +168,7 @@ class RowFetch:
             with blaming_source(unless=TombstonesFirst), suppress(NodeBusy):
                 if not comparison.wants_rows:
                     async with ask(comparison) as differences:
-                        async for rows in differences.pages:  # In a merge, a damaged source sends all that it has.
+                        async for rows in differences.pages:  # Only its end shows that the answer is complete.
                             yield rows
                     if not differences.ranges:
                         return

@@ -1,4 +1,4 @@
-"""`RowTransfer`: copies what a node lacks of a shard, for moves, to catch up, to pull, and to merge after a restore."""
+"""`RowTransfer`: copies what a node lacks of a shard, for moves, to catch up, and to pull."""
 
 from __future__ import annotations
 

@@ -227,7 +227,7 @@ class LocalShards:
             await self._calls.run(_make_background_scan(shard_id), shard.leave_uncreated)
 
     def open_intact_rows(self, shard_id: int) -> IntactRows:
-        """Begins a reading for `valid_pages`, `skipped_pages` and `intact_pages`."""
+        """Begins a reading for `valid_pages` and `skipped_pages`."""
         return IntactRows(self._shard(shard_id))
 
     async def valid_pages(self, intact: IntactRows) -> Pages:
@@ -248,10 +248,6 @@ class LocalShards:
             async with aclosing(self._recover(intact.shard.id, intact.read_skipped())) as pages:
                 async for rows in pages:
                     yield rows
-
-    def intact_pages(self, intact: IntactRows) -> OwnerPages:
-        """See `IntactRows.read_all`."""
-        return self._recover(intact.shard.id, intact.read_all())
 
     async def _recover(self, shard_id: int, pages: BlockingPages) -> OwnerPages:
         call = _make_healing_call(shard_id)

@@ -9,7 +9,7 @@ from functools import partial
 from aiohttp import web
 
 from etcdmeta.dataplane.streams import WORKING, Working
-from etcdmeta.dataplane.wire.encoding import END_OF_PAGES, KEEP_ALIVE, encode_failure, frame
+from etcdmeta.dataplane.wire.encoding import END_OF_PAGES, KEEP_ALIVE, frame
 from etcdmeta.dataplane.wire.port import (
     NodePort,
     answer_write,
@@ -29,7 +29,7 @@ from etcdmeta.node.data.selection import Selection
 from etcdmeta.node.data.streams import OwnerPages
 from etcdmeta.node.data.tombstones import decode_tombstones, encode_tombstones
 from etcdmeta.node.owner.deletions import TicketUse
-from etcdmeta.node.owner.shards import Differences, ExportIncomplete, GuardedShards
+from etcdmeta.node.owner.shards import Differences, GuardedShards
 from etcdmeta.node.wire import encoding, file_encoding, questions
 from etcdmeta.threads import run_in_thread
 
@@ -194,15 +194,11 @@ async def _stream(
             await response.prepare(request)
             if beginning:
                 await response.write(beginning)
-            try:
-                while page is not None:
-                    for content in encode(page):
-                        await response.write(frame(content))
-                    page = await anext(pages, None)
-            except ExportIncomplete as error:
-                await response.write(frame(encode_failure(error)))
-            else:
-                await response.write(END_OF_PAGES)
+            while page is not None:
+                for content in encode(page):
+                    await response.write(frame(content))
+                page = await anext(pages, None)
+            await response.write(END_OF_PAGES)
     return response
 
 
