@@ -11,6 +11,7 @@ from etcdmeta.model.catch_up import find_catch_up_obstacle
 from etcdmeta.model.damage import GIVES_NO_ROWS
 from etcdmeta.model.doubts import find_doubt_after_loss, find_report
 from etcdmeta.model.entities import Shard, ShardOwner
+from etcdmeta.model.files_after_restore_rules import is_kept
 from etcdmeta.model.health import is_copy_advancing
 from etcdmeta.model.holders import is_unknown_holder, list_holders
 from etcdmeta.model.leftover_files_rules import find_released
@@ -139,7 +140,8 @@ def _will_push_intact_rows(snapshot: Snapshot, shard: Shard, holder_id: int) -> 
     record = snapshot.leftovers(holder_id)
     problems = [batch.problem for batch in record.batches if shard.id in batch.shards] if record else []
     gives_nothing = any(problem.startswith(GIVES_NO_ROWS) for problem in problems)
-    return holder_id in shard.damaged_holders and can_push(snapshot, holder_id) and not gives_nothing
+    will_push = can_push(snapshot, holder_id) and not is_kept(snapshot, holder_id, shard.id)
+    return holder_id in shard.damaged_holders and will_push and not gives_nothing
 
 
 def _judge_unknown_holder(snapshot: Snapshot, node_id: int, needs_pull: bool) -> Iterator[tuple[_Outlook, str]]:

@@ -274,14 +274,14 @@ def merge_after_damage(
     """Wait until the damaged parts that were given up are removed, and the owners have pulled from all holders.
 
     It also waits for the copies of these shards that make progress, such as the catch-up of another owner. Where all
-    owners can push, it then verifies the shard, which brings the rows that no pull can. The result's ``problems`` name
-    the shards that could not be merged; all others are ``verified``. A node that is absent is not awaited, and a step
-    that keeps failing only for a minute. ``on_wait`` is called with the progress of each step.
+    owners can push and the cluster is not held, it then verifies the shard, which brings the rows that no pull can.
+    The result's ``problems`` name the shards that could not be merged; all others are ``verified``. A node that is
+    absent is not awaited, and a step that keeps failing only for a minute. ``on_wait`` gets the progress of each step.
     Raises `InvalidInput`, `ShardNotFound`, `WaitTimedOut`.
     """
     _check_shard_ids(shards)
     operator, snapshot = Operator(store, timeout), require_cluster(store, store.snapshot())
-    only_by_pull = {shard_id for shard_id in shards if find_owners_without_push(snapshot, [shard_id])}
+    only_by_pull = {i for i in shards if snapshot.is_held or find_owners_without_push(snapshot, [i])}
     pulls = PullWait(shards, only_by_pull)
 
     def describe_awaited(now: Snapshot) -> str:

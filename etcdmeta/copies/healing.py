@@ -13,10 +13,10 @@ from etcdmeta.copies.cancellation import fail_if_cancelled_within
 from etcdmeta.copies.context import DamageGate, JobContext
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.shard_tasks import ShardTasks
-from etcdmeta.errors import EtcdMetaError, StoreClosed
+from etcdmeta.errors import EtcdMetaError, ShardDamaged, StoreClosed
 from etcdmeta.model.damage import may_salvage, must_step_back
 from etcdmeta.model.entities import Shard, ShardOwner
-from etcdmeta.model.files_after_restore_rules import find_owner, kept_files
+from etcdmeta.model.files_after_restore_rules import find_owner, is_kept
 from etcdmeta.model.holders import list_lacking_owners
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.persistentmap import EMPTY_MAP, PersistentMap
@@ -263,19 +263,26 @@ class Healing(NodeJob):
 
         A node that can push only reports the damage, because its push needs no space and changes no file. Any other
         node salvages the files once, and so does each after a restore, because kept files are never pushed. If they
-        are damaged again, it reports that they cannot be pulled from.
+        are damaged again, or the salvage refuses them, it reports that they cannot be pulled from.
         """
         context = self._context
-        will_push = context.sharing is not None and shard_id not in (kept_files(snapshot).get(context.node_id) or ())
+        will_push = context.sharing is not None and not is_kept(snapshot, context.node_id, shard_id)
         will_salvage = not will_push and shard_id not in self._salvaged_leftovers
         await self._give_tombstones(snapshot, shard_id)
         report = ReportDamagedLeftovers(shard_id=shard_id, node_id=context.node_id, will_salvage=will_salvage)
         await context.threads.run(context.commits.execute, report)
         if will_salvage:
+            await self._salvage_for_pull(shard_id)
+
+    async def _salvage_for_pull(self, shard_id: int) -> None:
+        try:
             async with self._gate.salvage(shard_id):
-                await context.salvage(shard_id)
-            self._salvaged_leftovers.add(shard_id)
+                await self._context.salvage(shard_id)
+        except ShardDamaged as refusal:
+            log.warning("the owners of shard %d cannot pull from its leftover files: %s", shard_id, refusal.message)
+        else:
             log.warning("salvaged the leftover files of shard %d, so that its owners can pull", shard_id)
+        self._salvaged_leftovers.add(shard_id)
 
     async def _give_tombstones(self, snapshot: Snapshot, shard_id: int) -> None:
         """Sends the readable tombstones to the owners, which confirm writes as soon as the damage is reported.

@@ -32,6 +32,11 @@ def kept_files(snapshot: Snapshot) -> dict[int, tuple[int, ...] | None]:
     return {node_id: still_kept(snapshot, report) if report else None for node_id, report in reports.items()}
 
 
+def is_kept(snapshot: Snapshot, node_id: int, shard_id: int) -> bool:
+    """Whether the node has reported that it keeps its files of the shard. Such files are never pushed."""
+    return shard_id in (kept_files(snapshot).get(node_id) or ())
+
+
 def still_kept(snapshot: Snapshot, report: FileReport, more: Iterable[int] = ()) -> tuple[int, ...]:
     """The kept shards of a report and ``more``, without those that were released or that the node serves by now."""
     shard_ids = sorted({*report.kept, *more}.difference(report.released))

@@ -1,13 +1,13 @@
-"""Whoever gives rows from a damaged copy gives all its intact rows: in a merge, and from leftover files."""
+"""Whoever gives rows from a damaged copy gives all its intact rows: from kept files, and from leftover files."""
 
 import itertools
-from functools import partial
 
 import pytest
 
+from etcdmeta.errors import ShardUnavailable
+from etcdmeta.model.restore_doubts import FILES_GONE
 from etcdmeta.node import Row, Selection
 from etcdmeta.node.data.batches import from_rows
-from etcdmeta.node.wire import client as abilities
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
 from tests.damage import faults
@@ -96,7 +96,7 @@ def test_a_recovery_finds_the_rows_that_a_compaction_moves_meanwhile(tmp_path):
     assert {time for block in (first, *blocks) for time in block["time"].to_pylist()} >= set(range(FILES))
 
 
-# --- The merge after a restore
+# --- Files that are kept after a restore
 
 
 def restore_after_move(cluster, storage, harm, *, keeps_older_rows=False):
@@ -119,40 +119,40 @@ def restore_after_move(cluster, storage, harm, *, keeps_older_rows=False):
     return shard, old, new, expected
 
 
+def repair_after_failing_reads(cluster, shard, old):
+    """No read is short before an operator has accepted the loss."""
+
+    def is_damaged(snapshot):
+        with pytest.raises(ShardUnavailable):
+            shard.read(old)
+        return snapshot.shard(shard.id).owner(old.id).damage == FILES_GONE
+
+    cluster.wait_for(is_damaged)
+    return cluster.run(f"shard repair {shard.id} --yes")
+
+
 @pytest.mark.parametrize("storage", [ParquetStorage, soak(Storage)])
-def test_a_merge_brings_all_intact_rows_and_nothing_calls_it_complete(cluster, storage, rng, delete_without_erasure):
+def test_a_repair_brings_all_intact_rows_of_kept_files(cluster, storage, rng, delete_without_erasure):
     def harm(shard, node):
         write_overlapping_files(shard, node)
         delete_without_erasure(shard, node)
         return damage(shard, node, rng)
 
-    shard, old, new, intact = restore_after_move(cluster, storage, harm)
-    merge = cluster.run("cluster merge")
-    assert shard.read(old) == intact
-    assert merge.code == 8
-    assert f"shard {shard.id} from n{new.id}: its copy gave only its intact rows" in merge.text
-
-    cluster.do("cluster release --yes")
-    verification = cluster.run("shard verify")
-    assert verification.code == 8
-    assert f"node {new.id} keeps files from before the restore that are not merged" in verification.text
-    assert "may have the only copy" in cluster.run("cluster release-files").text
+    shard, old, _, intact = restore_after_move(cluster, storage, harm)
+    repair = repair_after_failing_reads(cluster, shard, old)
+    assert repair.code == 0, repair.text
+    assert shard.read(old) == old.stored(shard) == intact
 
 
 @pytest.mark.parametrize("storage", [StorageWithoutRecovery, soak(ParquetStorage)])
-@pytest.mark.parametrize("asks_for_ranges_first", [False, True])
-def test_a_merge_gets_past_damage_that_its_comparison_meets(cluster, storage, rng, monkeypatch, asks_for_ranges_first):
-    if asks_for_ranges_first:  # A node does so for a large page, once an answer has shown what the source knows.
-        monkeypatch.setattr("etcdmeta.node.repair.fetching.RANGE_ROWS", 4)
-        knowing = partial(abilities.Abilities, knows_columns=True, knows_windows=True)
-        monkeypatch.setattr(abilities, "Abilities", knowing)
-
+def test_an_older_copy_and_damaged_kept_files_end_as_their_union(cluster, storage, rng):
     def harm(shard, node):
         shard.write(node, range(POINTS, 2 * POINTS))
         shard.change_value(node, 0, rng)
 
     shard, old, _, _ = restore_after_move(cluster, storage, harm, keeps_older_rows=True)
-    assert cluster.run("cluster merge").code == 8
+    repair = repair_after_failing_reads(cluster, shard, old)
+    assert repair.code == 0, repair.text
     assert shard.read(old) == shard.acknowledged
 
     cluster.do("cluster release --yes")
@@ -160,15 +160,31 @@ def test_a_merge_gets_past_damage_that_its_comparison_meets(cluster, storage, rn
     cluster.do("shard verify")
 
 
-def test_a_merge_takes_nothing_from_a_copy_whose_rows_are_out_of_order(cluster):
+def assert_kept_files_give_nothing(cluster, shard, old, new):
+    repair = repair_after_failing_reads(cluster, shard, old)
+    assert repair.code == 8, repair.text
+    assert cluster.store.read_consistent().shard(shard.id).damaged_holders == (new.id,)
+    assert shard.read(old) == {}
+
+
+def test_kept_files_whose_rows_are_out_of_order_give_nothing(cluster):
     def harm(shard, node):
         shard.write(node, range(POINTS))
         foreign = take_block_of_dropped_database(cluster, node, 150, is_of_older_release=True)
         replace_block(node.file(shard), 20, foreign)
 
-    shard, old, _, _ = restore_after_move(cluster, Storage, harm)
-    assert "gives no rows: some are out of order" in cluster.run("cluster merge").text
-    assert shard.read(old) == {}
+    shard, old, new, _ = restore_after_move(cluster, Storage, harm)
+    assert_kept_files_give_nothing(cluster, shard, old, new)
+
+
+def test_kept_files_with_unreadable_tombstones_give_nothing(cluster, delete_without_erasure):
+    def harm(shard, node):
+        shard.write(node, range(POINTS))
+        delete_without_erasure(shard, node)
+        faults.empty(node.folder / "shards" / "gate.tombstones" / str(shard.id))
+
+    shard, old, new, _ = restore_after_move(cluster, ParquetStorage, harm)
+    assert_kept_files_give_nothing(cluster, shard, old, new)
 
 
 # --- Leftover files

@@ -10,6 +10,7 @@ from etcdmeta.copies.sharing import ShareJob
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.doubts import list_sources
 from etcdmeta.model.entities import Shard, ShardOwner
+from etcdmeta.model.files_after_restore_rules import find_owner
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -46,6 +47,8 @@ class RowHealing:
     async def remove_damage(self, shard_id: int) -> None:
         """See `ShardTransfer.salvage`."""
         shards = self._shards
+        if find_owner(self._store.latest(), self._node_id, shard_id) is None:
+            await self._require_fit_to_give(shard_id)
         if await shards.has_saved_rows(shard_id):
             await shards.salvage(shard_id)
         elif await shards.is_sound(shard_id):
@@ -67,6 +70,14 @@ class RowHealing:
         if owner is not None and owner.has_intact_copy:
             with suppress(ShardUnavailable):  # it is in the log, and the next verification tries again
                 await self._shards.drop_set_aside(shard_id)
+
+    async def _require_fit_to_give(self, shard_id: int) -> None:
+        """The owners pull all that the salvage of kept files leaves. So it must pass the checks of a push."""
+        intact = self._shards.open_intact_rows(shard_id)
+        for read in (self._shards.valid_pages, self._shards.skipped_pages):
+            async with aclosing(read(intact)) as pages:
+                async for _ in pages:
+                    intact.require_fit_to_give()
 
     async def _is_replaceable(self, shard_id: int) -> bool:
         snapshot = self._store.latest()
