@@ -13,10 +13,11 @@ from etcdmeta.demo.census import count_points, read_logs
 from etcdmeta.demo.nodes import reference_nodes
 from etcdmeta.demo.writer import Writer
 from etcdmeta.errors import Defect
+from etcdmeta.model.doubts import list_awaited_nodes
 from tests.backup.disaster import Disaster, wait_until
 from tests.backup.sample_cluster import DAY
 from tests.backup.test_other_etcd import restore_unchecked
-from tests.backup.test_runbook import read_points
+from tests.backup.test_runbook import assert_nothing_was_in_doubt, read_points
 from tests.docs.pages import ROOT
 
 pytestmark = pytest.mark.long
@@ -79,6 +80,8 @@ def test_the_steps_of_the_manual_lose_no_point(move):
     acknowledged = read_logs(move.logs)
 
     follow(move, first_step)
+    assert list_awaited_nodes(move.new.open_store().read_consistent()) == []
+    assert read_points(move.nodes[0]) >= acknowledged
     move.writer.wait_for_more(10)
     for node in move.nodes:
         restart(node, move.new)
@@ -92,6 +95,7 @@ def test_the_steps_of_the_manual_lose_no_point(move):
     for node in move.nodes:
         wait_until(lambda node=node: write_to_new_group(move, node))
     assert_nothing_is_lost(move, move.new)
+    assert_nothing_was_in_doubt(move.new.open_store())
     wait_until(lambda: move.new.cli("shard", "status", code=None).code == 0)
 
 

@@ -14,6 +14,7 @@ from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.model.durations import HOUR, MINUTE
 from etcdmeta.node import DataPoint
 from etcdmeta.replication.tickets import make_destination
+from tests.backup.readers import Read, wait_for_answers
 from tests.foreign import node as foreign
 from tests.foreign.checked_node import CheckedNode
 from tests.foreign.conftest import service, stack, start_agent, start_node
@@ -247,7 +248,7 @@ def test_a_restored_shard_heals_from_an_owner_that_has_kept_its_files(rig):
     node, keeper = rig.make_successor(node, grace=GRACE), rig.make_successor(keeper, grace=math.inf)
     keeper.start()
     node.start()
-    assert times(node.read("d")) == TIMES
+    wait_for_answers([Read("the read", lambda: times(node.read("d")), TIMES)])
 
     rig.do("cluster release --yes")
     wait_until(lambda: node.storage.times(1) == TIMES[:1])

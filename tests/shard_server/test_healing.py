@@ -204,21 +204,3 @@ def test_nothing_is_created_on_a_missing_disk(rig, last_copy):
     folder.rmdir()  # This fails if anything was written to the mount point.
     away.rename(folder)
     assert query(server, last_copy) == b"".join(ENTRIES)
-
-
-@pytest.mark.long
-def test_a_merge_after_a_restore_of_etcd_brings_all_entries_together(rig, shard, tmp_path):
-    (first, second), (other,) = shard.owners, shard.others
-    rig.do(f"backup {tmp_path}/cluster.backup")
-    second.stop()
-    write(first, shard, b"second", first=1)
-    rig.store.begin_copy(shard.id, first.node_id, other.node_id)
-    rig.wait_for(lambda now: now.shard(shard.id).owner(other.node_id).serves)
-    first.stop()
-    write(other, shard, b"third", first=2)
-    other.stop()
-    rig.restore(tmp_path / "cluster.backup")
-    servers = [rig.restart(server) for server in (first, second, other)]
-    rig.wait_for(lambda now: all(now.file_report(server.node_id) for server in servers))
-    rig.do("cluster merge")
-    assert [query(server, shard) for server in servers] == [b"firstsecondthird"] * 3

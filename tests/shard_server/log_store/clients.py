@@ -45,8 +45,6 @@ class Clients:
 
     def __init__(self, cluster, pause=0.02):
         self.acknowledged, self.searches = set(), 0
-        self.may_miss = False
-        """Whether searches may be incomplete, as the manual says for the time after a restore of etcd."""
         self._cluster, self._pause = cluster, pause
         self._numbers, self._weeks = itertools.count(FIRST_NUMBERS), []
         self._locks = [threading.Lock() for _ in range(2)]
@@ -86,7 +84,7 @@ class Clients:
             with lock, tolerating_outages():
                 node.write(self._make_rows(number))
                 self.acknowledged.update(self._make_rows(number))
-                if number % 20 == 0 and not self.may_miss:
+                if number % 20 == 0:
                     self._require_complete_search(node, max(0, number - 500), number + 1)
                     self.searches += 1
 
@@ -108,7 +106,7 @@ class Clients:
         """Waits for so many writes that each shard has had some, and for a search."""
         searches = self.searches
         self.wait_for_writes(30)
-        wait_until(lambda: self._raise_findings() or self.may_miss or self.searches > searches)
+        wait_until(lambda: self._raise_findings() or self.searches > searches)
 
     # --- The checks
 

@@ -162,8 +162,6 @@ class Faults:
         cluster.do(f"shard remove-owner {victim.shard_id} {victim.node.id} --yes")
         change_more()
         self._clients.wait_for_more()
-        with self._clients.paused():
-            self._clients.may_miss = True
         cluster.store.close()
         cluster.etcd.restore(snapshot)
         snapshot.unlink()
@@ -171,10 +169,7 @@ class Faults:
         cluster.do(remedy)
         cluster.open_store()
         self._clients.wait_for_more()
-        cluster.do("cluster merge")
         cluster.do("cluster release --yes")
-        with self._clients.paused():
-            self._clients.may_miss = False
 
 
 FAULTS = (

@@ -21,9 +21,9 @@ FAULTS_IN_CI = (
     Faults.recent_image,
     Faults.corrupt_file,
     Faults.source_dies_during_a_copy,
-    Faults.restore_of_etcd_and_recovery,
+    Faults.restore_of_etcd_that_is_accepted,
 )
-"""The other faults take the steps of one of these, or have a test in ``test_healing.py`` of the parent folder."""
+"""The other faults take the steps of one of these, or have a test in the parent folder."""
 
 
 @pytest.fixture
