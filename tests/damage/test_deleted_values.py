@@ -10,6 +10,7 @@ from etcdmeta.commands.damage import AcceptDamage
 from etcdmeta.node import DataPoint, Selection
 from etcdmeta.reference.parquet import ParquetStorage
 from etcdmeta.reference.storage import Storage
+from tests.backup.readers import Read, reading, wait_for_answers
 from tests.damage.reference_node import ReferenceNode, on_both_storages
 from tests.rigs.nodes import NOW, make_points, times
 from tests.rigs.waiting import TIMEOUT, wait_until
@@ -93,6 +94,28 @@ def test_a_value_stays_deleted_through_a_return_a_move_a_verification_and_a_heal
     assert [read_notes(node, shard) for node in nodes] == [["later"]] * 4
     list(cluster.background.map(ReferenceNode.stop, nodes))
     assert not has_secret(cluster.folder)
+
+
+def test_an_owner_that_a_restore_has_brought_back_takes_writes_and_shows_no_deleted_value(cluster):
+    old = ReferenceNode(cluster, grace=DAY)
+    shard = cluster.create_shard(replicas=1, points=40)
+    write(old, shard, SECRET)
+    new = ReferenceNode(cluster)
+    cluster.do(f"backup {cluster.folder / 'backup'}")
+    shard.move(old.database, new.database)
+    delete(new, shard)
+    list(cluster.background.map(ReferenceNode.stop, [old, new]))
+    cluster.restore(cluster.folder / "backup")
+    old.start()
+
+    old.database.write(shard.database, make_points(1, first=40), timeout=TIMEOUT)
+    reads = [Read("the read", lambda: times(old.database.read(shard.database)), times(make_points(41)))]
+    with reading(reads):
+        wait_for_answers(reads, "are reported")
+        new.start()
+        wait_for_answers(reads)
+    old.stop()
+    assert not has_secret(old.folder)
 
 
 def test_a_deletion_that_a_restore_has_undone_can_be_repeated_and_the_screens_say_so(cluster):

@@ -5,6 +5,7 @@ import re
 import socket
 import ssl
 from contextlib import ExitStack
+from functools import partial
 from urllib.parse import quote
 
 import pytest
@@ -14,9 +15,11 @@ from etcdmeta import MetaStore
 from etcdmeta.demo.census import count_points
 from etcdmeta.demo.shard_files import read_shard_file
 from etcdmeta.demo.writer import Answer, Writer, ask_node
+from etcdmeta.model.restore_doubts import is_merging
 from etcdmeta.replication.tickets import make_destination
 from tests.access.table import NODE, read_table
 from tests.agent.certs import Authority, write
+from tests.backup.readers import Failure, Read, reading, wait_for_answers
 from tests.reference.guide import GUIDE, PASSWORDS, SECONDS, ask, find_block, install_site
 from tests.sizes import soak
 from tests.store.worlds import wait_until
@@ -66,7 +69,7 @@ def write_to_all_owners(client, machine, line):
 
 
 @pytest.mark.long
-def test_three_nodes_take_writes_through_a_drain_and_show_their_page(install, tmp_path):
+def test_three_nodes_take_writes_through_a_drain_show_their_page_and_survive_a_restore(install, tmp_path):
     site = install(3)
     site.start()
     create_database(site)
@@ -83,6 +86,7 @@ def test_three_nodes_take_writes_through_a_drain_and_show_their_page(install, tm
         drained = next(iter(store.read_consistent().policy("weather").groups())).shards[0].owners[0].node_id
         with writer:
             writer.wait_for_more(50)
+            site.operate(f"etcdmeta backup {tmp_path / 'backup'}")
             site.operate(f"etcdmeta node drain n{drained} --wait --yes")
             writer.wait_for_more(50)
         snapshot = store.read_consistent()
@@ -110,6 +114,26 @@ def test_three_nodes_take_writes_through_a_drain_and_show_their_page(install, tm
         assert "<title>etcdmeta" in ask(browser, machine.page, "/", user="admin").text
         listed = ask(browser, machine.page, "/api/v1/nodes", user="admin").text
         assert [node.host for node in nodes if node.host not in listed] == []
+
+    assert_complete_after_restore(site, tmp_path / "backup")
+
+
+def assert_complete_after_restore(site, backup):
+    """The restored metadata names the drained node as an owner, which lacks the later points."""
+    client, nodes = site.machines[0].as_client(), [machine.node for machine in site.machines]
+
+    def read(node):
+        answer = ask(client, node.host, READ)
+        return answer.text if answer.status == 200 else Failure(answer)
+
+    reads = [Read(f"a read on n{node.id}", partial(read, node), read(node)) for node in nodes]
+    with reading(reads, pause=0.1):
+        site.etcd.etcdctl("del", "--prefix", "/etcdmeta/prod/")
+        site.operate(f"etcdmeta restore {backup} --yes")
+        wait_for_answers(reads)
+    with site.open_store() as store:
+        store.wait_for(lambda now: not any(is_merging(now, s) for group in now.groups() for s in group.shards), SECONDS)
+        assert any(shard.restore_doubt for group in store.latest().groups() for shard in group.shards)
 
 
 @pytest.mark.long
