@@ -483,6 +483,24 @@ groups:
         annotations:
           summary: "{{ $value }} shards unavailable"
           description: "Run `etcdmeta shard status`, and follow the lines after Next."
+      - alert: EtcdmetaFilesUnreported
+        expr: max by (job) (etcdmeta_cluster_trouble{trouble="files-unreported"})
+        for: 1m
+        labels:
+          trouble: files-unreported
+          severity: critical
+        annotations:
+          summary: "all reads fail after a restore, until the files of all nodes are reported"
+          description: "`etcdmeta health` names the nodes. Start them, or remove those that are gone for good."
+      - alert: EtcdmetaUnlistedFiles
+        expr: max by (job) (etcdmeta_cluster_trouble{trouble="unlisted-files"})
+        for: 1m
+        labels:
+          trouble: unlisted-files
+          severity: critical
+        annotations:
+          summary: "reads fail where the restored metadata lacks shards: nodes have their files"
+          description: "`etcdmeta cluster files` shows the ranges, and how to get the shards back or give them up."
       - alert: EtcdmetaShardsUnwritable
         expr: >-
           min by (job) (etcdmeta_troubled_shards{trouble="shards-unwritable"}) > 0
@@ -625,7 +643,7 @@ groups:
           trouble: held
           severity: warning
         annotations:
-          summary: "held after a restore: owners may lack points; plans, repair and retention wait"
+          summary: "held after a restore: plans, repair and retention wait"
           description: "`etcdmeta health` shows the steps that are left."
       - alert: EtcdmetaFilesKept
         expr: max by (job) (etcdmeta_kept_files) > 0 unless on (job) etcdmeta_held == 1

@@ -1,4 +1,4 @@
-"""The steps after a restore: merge the copies, release the cluster, and give up the files that nodes keep."""
+"""The steps after a restore: wait for the merge, release the cluster, and give up the files that nodes keep."""
 
 from __future__ import annotations
 
@@ -8,14 +8,20 @@ from etcdmeta.admin.prepared import PreparedChange
 from etcdmeta.commands.hold import ReleaseCluster, file_releases
 from etcdmeta.copies.merging import PATIENCE_SECONDS, merge_copies
 from etcdmeta.errors import NodeUnavailable
+from etcdmeta.model.files_after_restore_record import UnlistedRange
 from etcdmeta.model.files_after_restore_rules import MergeStatus, unmerged_files, was_restored
 from etcdmeta.model.names import list_some, pluralize
+from etcdmeta.model.restore_doubts import list_unlisted_ranges
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.hold_notices import describe_kept_files, describe_release
-from etcdmeta.report.kept_files import KeptFilesItem, make_files_listing
+from etcdmeta.report.kept_files import KeptFilesItem, make_files_listing, name_unlisted_policy
 from etcdmeta.report.parse import check_shard_id
+from etcdmeta.report.plan_review import describe_shard_data
+from etcdmeta.report.text import format_period
 from etcdmeta.store import MetaStore
 from etcdmeta.store.reading import require_cluster
+
+_MAX_REMEDIES = 3
 
 
 def kept_files(store: MetaStore) -> list[KeptFilesItem]:
@@ -31,10 +37,10 @@ def merge(
     timeout: float | None = None,
     on_progress: Callable[[MergeStatus], None] = lambda _status: None,
 ) -> MergeStatus:
-    """After a restore, give owners the points of all copies. A cluster that was released is held again.
+    """After a restore, wait until the owners have pulled the points of all copies. This changes nothing.
 
-    Raises `Refused` unless the databases use the gate; `NodeUnavailable` if a node could not merge, or was silent for
-    ``patience`` seconds; and `WaitTimedOut`. Another call does only what is left.
+    Raises `Refused` unless the databases use the gate; `NodeUnavailable` if a node needs an operator, or after
+    ``patience`` seconds without progress (120 times as long while a live node pulls); and `WaitTimedOut`.
     """
     status = merge_copies(store, report=on_progress, patience=patience, timeout=timeout)
     if not status.is_complete:
@@ -44,11 +50,13 @@ def merge(
 
 def incomplete_merge(status: MergeStatus) -> NodeUnavailable:
     causes = "".join(f"; n{node_id} {text}" for node_id, text in status.problems.items())
-    remedy = (
-        "start or repair the databases of these nodes, and run `etcdmeta cluster merge` again; "
-        "if only damaged files are left, `etcdmeta cluster release` goes on without the rest of their points"
-    )
+    remedies = [f"n{node_id}: {remedy}" for node_id, remedy in status.remedies.items()]
+    remedy = "; ".join(remedies[:_MAX_REMEDIES]) or "see `etcdmeta shard status`"
     return NodeUnavailable(f"the merge is incomplete{causes}", remedy=remedy)
+
+
+def describe_merge_problem(status: MergeStatus, node_id: int) -> str:
+    return f"n{node_id} {status.problems[node_id]}; {status.remedies[node_id]}"
 
 
 def prepare_release(store: MetaStore, *, timeout: float | None = None) -> PreparedChange:
@@ -73,13 +81,32 @@ def prepare_file_release(
     snapshot = require_cluster(store, store.read_consistent(timeout))
     commands = file_releases(snapshot, [snapshot.node(node).id for node in nodes] or None, shards)
     released = {command.node_id: command.shard_ids for command in commands}
-    return PreparedChange(store, commands, _describe_loss(snapshot, released) if commands else "")
+    if not commands:
+        return PreparedChange(store, commands)
+    return PreparedChange(store, commands, _describe_loss(snapshot, released), _warn_of_ranges(snapshot, released))
 
 
 def _describe_loss(snapshot: Snapshot, released: Mapping[int, Collection[int]]) -> str:
     unmerged = unmerged_files(snapshot)
     lost = sorted({i for node_id, shard_ids in released.items() for i in unmerged[node_id].intersection(shard_ids)})
     text = f"this deletes the files of {describe_kept_files(released)}"
-    if lost:
-        return f"{text}; they may have the only copy of points of {pluralize(len(lost), 'shard')}: {list_some(lost)}"
-    return f"{text}; all of them were merged into the owners"
+    if not lost:
+        return f"{text}; all of them were merged into the owners"
+    text += f"; they may have the only copy of points of {pluralize(len(lost), 'shard')}: {list_some(lost)}"
+    if listed := [shard_id for shard_id in lost if shard_id in snapshot.tables.shards]:
+        text += f"; the owners of {describe_shard_data(snapshot, listed)} will not get these points"
+    return text
+
+
+def _warn_of_ranges(snapshot: Snapshot, released: Mapping[int, Collection[int]]) -> list[str]:
+    """Says for each policy which time the released files of unlisted shards cover."""
+    chosen = {node_id: set(shard_ids) for node_id, shard_ids in released.items()}
+    by_policy: dict[str, list[UnlistedRange]] = {}
+    for node_id, unlisted in list_unlisted_ranges(snapshot):
+        if not chosen.get(node_id, set()).isdisjoint(unlisted.shards):
+            by_policy.setdefault(name_unlisted_policy(unlisted) or "all policies", []).append(unlisted)
+    periods = {
+        name: format_period(min(each.start for each in ranges), max(each.end for each in ranges))
+        for name, ranges in sorted(by_policy.items())
+    }
+    return [f"reads of {name} within {period} will lack the points of these files" for name, period in periods.items()]

@@ -20,9 +20,11 @@ from etcdmeta.errors import InvalidInput, NodeOwnsShards, NodeUnavailable
 from etcdmeta.model.auto_replicas import require_reviewed_replicas, warn_of_fewer_replicas
 from etcdmeta.model.doubted_shards import warn_of_ended_doubts
 from etcdmeta.model.entities import ZONE_LABEL, Node
+from etcdmeta.model.files_after_restore_rules import was_restored
 from etcdmeta.model.moves import find_active_moves
-from etcdmeta.model.names import pluralize
+from etcdmeta.model.names import name_nodes, pluralize
 from etcdmeta.model.plans import MovePlan, PlanKind, PlanLimits, PlanState
+from etcdmeta.model.restore_doubts import may_keep_files
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.placement import plan_decommission, plan_replacement
@@ -347,7 +349,8 @@ def remove_without_moves(operator: Operator, change: NodeChange) -> None:
         for _, shard, _ in change.snapshot.shards_of(node_id)
         if (after.find_shard(shard.id) or shard).data_losses != shard.data_losses
     ]
-    if emptied:
+    keepers = _find_keepers(change.snapshot, node_id, emptied)
+    if emptied := [shard_id for shard_id in emptied if shard_id not in keepers]:
         operator.warn(f"{describe_shard_data(after, emptied)} got an empty owner: earlier points are missing")
 
 
@@ -367,10 +370,24 @@ def _describe_forced_removal(snapshot: Snapshot, node_id: int, allow_last: bool)
         if (allow_last or not owner.serves)
         and all(other.node_id == node_id for other in shard.intact_owners() or shard.serving_owners())
     ]
-    if lost:
+    keepers = _find_keepers(snapshot, node_id, lost)
+    if keepers:
+        names = name_nodes(other for node_ids in keepers.values() for other in node_ids)
+        warnings.append(
+            f"{describe_shard_data(snapshot, keepers)} will get a new owner, which pulls what is kept from before the "
+            f"restore ({names}); what only node {node_id} has is lost"
+        )
+    if lost := [shard_id for shard_id in lost if shard_id not in keepers]:
         data = describe_shard_data(snapshot, lost)
         warnings.append(f"no other node has the data of {data}: it is lost with node {node_id}")
     return warnings + warn_of_ended_doubts(snapshot, node_id, [shard.id for _, shard, _ in owned])
+
+
+def _find_keepers(snapshot: Snapshot, node_id: int, shard_ids: Collection[int]) -> dict[int, list[int]]:
+    """By shard id, the other nodes that may keep files of it from before a restore."""
+    others = [node.id for node in snapshot.nodes() if node.id != node_id] if was_restored(snapshot) else []
+    keepers = {i: [other for other in others if may_keep_files(snapshot, other, i)] for i in shard_ids}
+    return {shard_id: node_ids for shard_id, node_ids in keepers.items() if node_ids}
 
 
 def _last_nodes_question(snapshot: Snapshot, node_ids: Sequence[int]) -> str:

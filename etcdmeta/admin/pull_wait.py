@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from etcdmeta.model.catch_up import find_catch_up_obstacle
 from etcdmeta.model.damage import GIVES_NO_ROWS
-from etcdmeta.model.doubts import find_doubt_after_loss, find_report
+from etcdmeta.model.doubts import find_doubt_after_loss, find_report, list_awaited_nodes
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.files_after_restore_rules import is_kept
 from etcdmeta.model.health import is_copy_advancing
@@ -110,6 +110,9 @@ def _judge(snapshot: Snapshot, shard: Shard, owner: ShardOwner, needs_pull: bool
             text = f"{node} must pull from {name_nodes(doubt.sources)}"
             obstacle = _find_obstacle(snapshot, owner.node_id, report.problem)
             yield (_Outlook.MAY_END, f"{text}, but {obstacle}") if obstacle else (_Outlook.RUNS, text)
+        if awaited := list_awaited_nodes(snapshot):
+            yield _Outlook.NEEDS_OPERATOR, f"the files of {name_nodes(awaited)} are not reported since the restore"
+            return
         for holder_id in doubt.absent:
             yield _judge_absence(snapshot, shard, holder_id), describe_absent_holder(snapshot, shard, holder_id)
 

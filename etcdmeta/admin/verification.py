@@ -164,7 +164,12 @@ def _describe_awaited_holders(snapshot: Snapshot, shard_ids: set[int]) -> dict[i
     The snapshot must be from after the comparison, because a holder that pushes ends the pull from it.
     """
     pulls = PullWait([shard.id for shard in list_shards_with_holders(snapshot) if shard.id in shard_ids])
-    return {i: f"points may be missing after a loss: {cause}" for i, cause in pulls.find_problems(snapshot).items()}
+    problems = pulls.find_problems(snapshot)
+    return {i: f"points may be missing after {_name_cause(snapshot, i)}: {text}" for i, text in problems.items()}
+
+
+def _name_cause(snapshot: Snapshot, shard_id: int) -> str:
+    return "a restore" if snapshot.shard(shard_id).restore_doubt else "a loss"
 
 
 def _describe_unmerged_files(snapshot: Snapshot, shard_ids: set[int]) -> dict[int, str]:

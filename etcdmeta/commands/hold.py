@@ -98,6 +98,7 @@ class ReportFiles(RestoreReport, Command):
     """Stores the `FileReport` of a node. Shards that an earlier report of this epoch keeps stay kept.
 
     ``unlisted`` has the fields of each `UnlistedRange`, and counts only in the first report that ``is_checked``.
+    So does ``unnoted``.
 
     Compares: ``mod(files/N)``.
     Writes: ``files/N``.
@@ -113,18 +114,19 @@ class ReportFiles(RestoreReport, Command):
     is_final: bool = False
     is_checked: bool = False
     unlisted: tuple[tuple[int, str, str, int, int, tuple[int, ...]], ...] = ()
+    unnoted: tuple[int, ...] = ()
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
         require_accepted_epoch(snapshot, self.epoch)
-        check_unsigned((*self.shards, *self.kept), "id")
+        check_unsigned((*self.shards, *self.kept, *self.unnoted), "id")
         node = snapshot.node(self.node_id)
         report = snapshot.file_report(node.id) or FileReport(node_id=node.id, epoch=self.epoch)
         kept, released = still_kept(snapshot, report, self.kept), still_released(snapshot, report)
         if self.is_checked and not report.is_checked:
             ranges = (dict(zip(UnlistedRange.model_fields, each, strict=True)) for each in self.unlisted)
             unlisted = tuple(UnlistedRange.model_validate(each) for each in ranges)
-            report = report.model_copy(update={"is_checked": True, "unlisted": unlisted})
+            report = report.model_copy(update={"is_checked": True, "unlisted": unlisted, "unnoted": self.unnoted})
         builder = _update(snapshot, report, shards=self.shards, kept=kept, released=released, is_final=self.is_final)
         return builder.build(f"node {node.id} keeps files of {pluralize(len(kept), 'shard')} from before the restore")
 

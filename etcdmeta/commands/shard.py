@@ -34,9 +34,12 @@ from etcdmeta.model.doubted_shards import describe_pulling, list_dependents, lis
 from etcdmeta.model.doubts import find_report
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import CopyProgress, ShardOwner
+from etcdmeta.model.files_after_restore_rules import was_restored
+from etcdmeta.model.holders import list_complete_holders
 from etcdmeta.model.leftover_files_rules import describe_discarded, find_discarded
 from etcdmeta.model.names import list_some
 from etcdmeta.model.plans import Move
+from etcdmeta.model.restore_doubts import may_keep_files
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.start_counts import can_push
 from etcdmeta.model.states import SERVING_STATUSES, NodeState, OwnerStatus, check_owner_transition
@@ -44,6 +47,7 @@ from etcdmeta.model.times import format_time
 from etcdmeta.quoting import quote_text
 from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_owner, encode_message, parse_group, set_fields
+from etcdmeta.records.pb import records_pb2 as pb
 
 DEFAULT_FAILURE_REASON = "set by hand"
 """Stored if an operator sets an owner to failed and gives no reason."""
@@ -508,6 +512,7 @@ class RemoveOwner(Command):
 
     If no shard of the group has an owner any more, its data is gone. Then the group is marked as deleted, so that the
     next point for that time creates a new group. InfluxDB does the same when the last shard of a group is dropped.
+    After a restore the group stays, as long as another node may keep files of it.
 
     Compares: ``mod(group)``, ``mod(rp/P/info)``.
     Writes: ``group``; deletes ``progress/…``.
@@ -536,7 +541,7 @@ class RemoveOwner(Command):
         edit.require_policy_unchanged()
         edit.remove_owner(owner.node_id)
         notices = warn_of_ended_doubts(context.snapshot, owner.node_id, [self.shard_id])
-        if not any(shard.owners for shard in edit.group.shards):
+        if not (any(shard.owners for shard in edit.group.shards) or _may_have_kept_files(edit, owner.node_id)):
             edit.group.deleted_at = context.now
             notices.append(f"no shard of group {edit.group.id} has an owner any more: the group is marked as deleted")
         elif not edit.shard.owners:
@@ -605,8 +610,30 @@ class AssignOwner(Command):
         edit.shard.last_attempt += 1  # the write set gains an owner
         edit.put_owner(self.node_id, since=context.now, attempt=edit.shard.last_attempt)
         edit.record_data_loss(self.node_id, "became the owner without a copy")
+        _keep_restore_doubt(edit, self.node_id)
         owner = edit.owner(self.node_id)
         return edit.build(f"shard {self.shard_id} had no owners; node {self.node_id} owns it without a copy", owner)
+
+
+def _may_have_kept_files(edit: ShardEdit, removed_id: int) -> bool:
+    """For the whole group. In a held cluster, the metadata may not even know the node that has them."""
+    snapshot = edit.context.snapshot
+    if snapshot.is_held:
+        return True
+    others = [node.id for node in snapshot.nodes() if node.id != removed_id] if was_restored(snapshot) else []
+    return any(may_keep_files(snapshot, node_id, shard.id) for node_id in others for shard in edit.group.shards)
+
+
+def _keep_restore_doubt(edit: ShardEdit, node_id: int) -> None:
+    """A first owner must not answer without the points of a complete node, whose files nobody has given up."""
+    snapshot = edit.context.snapshot
+    shard = snapshot.shard(edit.shard.id)
+    if (doubt := shard.restore_doubt) is None or (node_id in doubt.complete and node_id not in doubt.freed):
+        return
+    complete = list_complete_holders(snapshot, shard, edit.owner(node_id))
+    if any(may_keep_files(snapshot, holder_id, shard.id) for holder_id in complete):
+        edit.shard.restore_doubt.CopyFrom(pb.RestoreDoubt(**doubt.model_dump()))
+        edit.put_owner(node_id, lacks_points=True)
 
 
 def describe_removal(edit: ShardEdit, owner: ShardOwner) -> str:

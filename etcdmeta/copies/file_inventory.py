@@ -173,7 +173,7 @@ class FileInventory:
         for start in range(0, len(doubts), _DOUBTS_PER_COMMIT):
             context.commits.execute(*doubts[start : start + _DOUBTS_PER_COMMIT])
         unlisted = tuple(tuple(value for _, value in each) for each in check.find_unlisted(report))
-        return {"is_checked": True, "unlisted": unlisted}
+        return {"is_checked": True, "unlisted": unlisted, "unnoted": check.find_unnoted(report)}
 
     def _store_report(self, report: FileReport, stored: FileReport | None, check: RestoreCheck | None) -> bool:
         fields = {name: getattr(report, name) for name in ("node_id", "epoch", "shards", "kept", "is_final")}

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from etcdmeta import clock
 from etcdmeta.errors import Refused, WaitTimedOut
+from etcdmeta.model.epochs import unaccepted_restore
 from etcdmeta.model.files_after_restore_rules import MergeStatus
 from etcdmeta.model.merge_status import merge_status
 from etcdmeta.model.snapshot import Snapshot
@@ -14,6 +15,8 @@ from etcdmeta.seconds import check_optional_seconds, check_seconds
 from etcdmeta.store import MetaStore
 
 PATIENCE_SECONDS = 30.0
+_PATIENCE_PER_PULL = 120
+"""The metadata shows only the end of a pull, so a large shard looks the same as a pull that hangs."""
 _POLL_SECONDS = 0.2
 
 
@@ -26,33 +29,47 @@ def merge_copies(
 ) -> MergeStatus:
     """Wait until each owner has the points of all nodes that have files of its shard from before the restore.
 
-    Returns when no node can do any more; check ``is_complete``. ``report`` gets the progress. A node that has not
-    reported its files after ``patience`` seconds counts as one that does not answer.
+    Returns when no node can do any more; check ``is_complete``. ``report`` gets the progress. It gives up after
+    ``patience`` seconds without progress, or after 120 times as long while a live node pulls without a failure.
 
-    Raises `Refused`, and `WaitTimedOut` after ``timeout`` seconds; the nodes continue then.
+    Raises `Refused`, `ClusterRestored`, and `WaitTimedOut` after ``timeout`` seconds; the nodes continue then.
     """
     check_optional_seconds(timeout)
     check_seconds(patience, "patience")
-    began_at = clock.monotonic()
-    deadline = math.inf if timeout is None else began_at + timeout
+    advanced_at, seen = clock.monotonic(), (0, 0)
+    deadline = math.inf if timeout is None else advanced_at + timeout
     while True:
         snapshot, now = store.read_consistent(), clock.monotonic()
         require_mergeable(snapshot)
-        unreported = [node.id for node in snapshot.nodes() if snapshot.file_report(node.id) is None]
-        status = merge_status(snapshot, silent=unreported if now - began_at >= patience else ())
+        status = merge_status(snapshot)
         report(status)
+        if (progress := (_count_reports(snapshot), status.done)) > seen:
+            advanced_at, seen = now, progress
         if not status.awaited:
             return status
+        if now - advanced_at >= patience * (_PATIENCE_PER_PULL if _is_pulling(snapshot, status) else 1):
+            return merge_status(snapshot, silent=status.awaited)
         if now >= deadline:
             raise WaitTimedOut(
                 f"only {status.done} of {status.total} copies are merged so far",
                 remedy="the nodes continue; `etcdmeta cluster merge` waits for them again",
             )
-        clock.sleep(_POLL_SECONDS)
+        clock.sleep(max(_POLL_SECONDS, min(clock.monotonic() - now, deadline - now)))
+
+
+def _count_reports(snapshot: Snapshot) -> int:
+    return sum(snapshot.file_report(node_id) is not None for node_id in snapshot.tables.file_reports)
+
+
+def _is_pulling(snapshot: Snapshot, status: MergeStatus) -> bool:
+    """Whether a node that is known to run has a pull that has not failed."""
+    return any(snapshot.is_live(i) and snapshot.file_report(i) for i in status.awaited.difference(status.problems))
 
 
 def require_mergeable(snapshot: Snapshot) -> int:
-    """Returns the epoch. Raises `Refused` if a merge could do harm."""
+    """Returns the epoch. Raises `Refused` if a merge could do harm, and `ClusterRestored`."""
+    if snapshot.has_unaccepted_restore:
+        raise unaccepted_restore()
     if snapshot.cluster is None or snapshot.cluster.epoch_start is None:
         raise Refused(
             "there is nothing to merge: the cluster was not restored, or by an older version",

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator
 from etcdmeta.commands.restore_doubts import DoubtShard, RecallNode, is_from_before_restore
 from etcdmeta.model.epochs import ClusterState
 from etcdmeta.model.files_after_restore_record import FileReport, UnlistedRange
+from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.restore_doubts import is_merging
 from etcdmeta.model.shard_notes import Member, Place, ShardNote
 from etcdmeta.model.snapshot import Snapshot
@@ -144,6 +145,16 @@ class RestoreCheck:
         if len(ranges) > MAX_UNLISTED_RANGES:
             ranges = _join(ranges, "policy_id", "database", "policy")
         return tuple(ranges if len(ranges) <= MAX_UNLISTED_RANGES else _join(ranges))
+
+    def find_unnoted(self, report: FileReport) -> tuple[int, ...]:
+        """The kept shards that the restore may have lost, without a note of their range.
+
+        The restored list of the node's leftover files has those that were dropped before the backup.
+        """
+        snapshot, row = self._snapshot, self._snapshot.tables.leftovers.get(self._node_id)
+        earlier = None if row is None else snapshot.decode(Leftovers, row, self._node_id)
+        unknown = set(report.kept).difference(snapshot.tables.shards, earlier.shard_ids if earlier else ())
+        return tuple(sorted(i for i in unknown if i not in self._known or self._known[i].place is None))
 
     def _resolve_policy(self, place: Place) -> Place:
         """Leaves the id only if the metadata has the policy."""

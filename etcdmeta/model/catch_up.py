@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from etcdmeta.errors import RecordUnreadable
 from etcdmeta.model.capabilities import Impairment
-from etcdmeta.model.doubts import find_report, list_sources, must_pull_first
+from etcdmeta.model.doubts import find_doubt, find_report, list_awaited_nodes, list_sources
 from etcdmeta.model.entities import Node, Shard, ShardOwner
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
@@ -18,6 +18,7 @@ STORES_NOTHING = "missed writes (stores nothing)"
 FAR_BEHIND = "missed writes (far behind)"
 SLOW_OWNER_REASONS = frozenset({NO_ANSWER, STORES_NOTHING, FAR_BEHIND})
 """The reasons of the marks that an overloaded node gets."""
+_AWAITS_NODE = "reads wait for an absent node after a restore"
 
 
 class NoCatchUp(StrEnum):
@@ -166,11 +167,22 @@ def find_backlog(snapshot: Snapshot, node_id: int) -> CatchUpBacklog:
             else:
                 awaited.add(shard.id)
     if (report := find_report(snapshot, node_id)) is not None and report.has_doubts:
-        owned = snapshot.shards_of(node_id)
-        awaited.update(
-            shard.id for _, shard, owner in owned if not owner.damage and must_pull_first(snapshot, shard, owner)
-        )
+        for _, shard, owner in snapshot.shards_of(node_id):
+            if owner.damage or (doubt := find_doubt(snapshot, shard, owner)) is None:
+                continue
+            if _awaits_absent_node(snapshot, shard, owner):  # That node may start only after this one has caught up.
+                blocked.setdefault(_AWAITS_NODE, set()).add(shard.id)
+            elif doubt.refuses:
+                awaited.add(shard.id)
     return CatchUpBacklog(frozenset(awaited), blocked, frozenset(activity))
+
+
+def _awaits_absent_node(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> bool:
+    """Whether the copy refuses reads after a restore until another node is back."""
+    if awaited := list_awaited_nodes(snapshot):
+        return owner.serves and any(snapshot.is_live(node_id) is False for node_id in awaited)
+    doubt = find_doubt(snapshot, shard, owner)
+    return doubt is not None and doubt.is_binding and bool(doubt.absent) and not doubt.sources
 
 
 def find_catch_up_obstacle(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -> str:
@@ -182,7 +194,10 @@ def find_catch_up_obstacle(snapshot: Snapshot, shard: Shard, owner: ShardOwner) 
         return ""  # After a restart, the node's name can take a while to lead to its new address.
     if reason not in {None, NoCatchUp.DAMAGED_PARTS, NoCatchUp.SOURCE_IN_DOUBT}:
         return str(reason)
-    if not any(snapshot.capabilities(source.node_id).is_source for source in shard.intact_owners(snapshot)):
+    sources = shard.intact_owners(snapshot)
+    if reason is NoCatchUp.SOURCE_IN_DOUBT and all(_awaits_absent_node(snapshot, shard, each) for each in sources):
+        return _AWAITS_NODE
+    if not any(snapshot.capabilities(source.node_id).is_source for source in sources):
         return "the other owners are unreachable, or their storage does not work"
     if owner.healing_problem:
         return "its node cannot remove the damaged parts"

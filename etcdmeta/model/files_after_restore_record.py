@@ -38,6 +38,7 @@ class FileReport(Record):
     - ``is_final``: made while the cluster was not held. Files of shards that the node loses later are not kept.
     - ``is_checked``: the node has first put the shards in doubt of which it knows more than the metadata, and has
       listed the ``unlisted`` ranges. A node of 0.7.0 does neither.
+    - ``unnoted``: the kept shards that the restore may have lost, and of whose range the node has no note.
     - ``merge`` to ``failure``: only nodes of 0.7.0 use these fields.
 
     A report that would exceed the size of a record is stored packed, see `etcdmeta.records.packed_reports`.
@@ -57,9 +58,13 @@ class FileReport(Record):
     failure: str = ""
     is_checked: bool = False
     unlisted: tuple[UnlistedRange, ...] = ()
+    unnoted: tuple[int, ...] = ()
 
     def has_files(self, shard_id: int) -> bool:
         return shard_id in self._shard_ids
+
+    def keeps(self, shard_id: int) -> bool:
+        return shard_id in self._kept_ids
 
     def has_released(self, shard_id: int) -> bool:
         return shard_id in self._released_ids
@@ -74,6 +79,10 @@ class FileReport(Record):
     @cached_property
     def _shard_ids(self) -> frozenset[int]:
         return frozenset(self.shards)
+
+    @cached_property
+    def _kept_ids(self) -> frozenset[int]:
+        return frozenset(self.kept)
 
     @cached_property
     def _released_ids(self) -> frozenset[int]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from etcdmeta.errors import ShardNotFound
 from etcdmeta.model.doubts import list_awaited_nodes
@@ -35,6 +35,19 @@ def kept_files(snapshot: Snapshot) -> dict[int, tuple[int, ...] | None]:
 def is_kept(snapshot: Snapshot, node_id: int, shard_id: int) -> bool:
     """Whether the node has reported that it keeps its files of the shard. Such files are never pushed."""
     return shard_id in (kept_files(snapshot).get(node_id) or ())
+
+
+def find_unnoted_files(snapshot: Snapshot) -> dict[int, list[int]]:
+    """By node id, the kept shards that a restore may have lost. They stop no read, because their range is unknown."""
+    start = snapshot.cluster.epoch_start if snapshot.cluster else None
+    if start is not None and start.is_move:
+        return {}
+    found = {}
+    for report in filter(None, (snapshot.file_report(node.id) for node in snapshot.nodes())):
+        candidates = filter(report.keeps, report.unnoted) if report.is_checked else report.kept
+        if shard_ids := [i for i in candidates if i not in snapshot.tables.shards]:
+            found[report.node_id] = shard_ids
+    return found
 
 
 def still_kept(snapshot: Snapshot, report: FileReport, more: Iterable[int] = ()) -> tuple[int, ...]:
@@ -118,15 +131,16 @@ def next_report(
 class MergeStatus:
     """How far the owners are with the pulls after a restore.
 
-    - ``done``, ``total``: the serving copies of the shards that the restore has put in doubt.
-    - ``problems``: by node id, why it does not report, give its points, or pull.
-    - ``awaited``: the nodes that are expected to report or to pull.
+    - ``done``, ``total``: the serving copies of the shards that the restore, or a loss, has put in doubt.
+    - ``problems``: by node id, why it does not report, give its points, or pull. ``remedies``: what to do about that.
+    - ``awaited``: the nodes that are expected to report or to pull, and those whose problem can pass by itself.
     """
 
     done: int
     total: int
     problems: Mapping[int, str]
     awaited: frozenset[int]
+    remedies: Mapping[int, str] = field(default_factory=dict)
 
     @property
     def is_complete(self) -> bool:

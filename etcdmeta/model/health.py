@@ -5,11 +5,12 @@ Everything here is calculated from one snapshot and the current time.
 - An owner **serves** a shard if its status is active or leaving and its node is live. If the node never reported its
   liveness, only the status counts. A damaged owner does not count, even while it answers the reads that it can.
   Neither does one whose node cannot serve reads; see `NodeCapabilities`. One whose disk is full does: it can be read.
-  A copy in doubt that must pull first does not serve, but takes writes.
-- **Health** (`Health`, the worst applicable value): `unavailable`, no owner serves the shard; `unknown`, the snapshot
-  is older than the caller accepts; `degraded`, fewer owners serve it than the retention policy requires, not counting
-  those that take no writes, or one is damaged or in doubt; `orphan`, an owner's node was removed; `surplus`, more
-  owners serve it than required, and none is leaving; `ok`.
+  A copy in doubt that refuses reads does not serve, but takes writes. While a node has not reported its files after a
+  restore, that holds for all copies.
+- **Health** (`Health`, the worst applicable value): `unavailable`, no owner serves the shard, or an unlisted range
+  overlaps it; `unknown`, the snapshot is older than the caller accepts; `degraded`, fewer owners serve it than the
+  retention policy requires, not counting those that take no writes, or one is damaged or in doubt; `orphan`, an
+  owner's node was removed; `surplus`, more owners serve it than required, and none is leaving; `ok`.
 - A degraded shard is **unwritable** if fewer owners serve it and take writes than a write needs by default.
 - **Heat** (`Heat`): `hot`, the shard group accepts points with the current time; `warm`, it will do so later;
   `expiring`, it expires within the duration of one shard group; `cold`, none of these.
@@ -28,7 +29,7 @@ from typing import NamedTuple, Protocol
 
 from etcdmeta.model.capabilities import Impairment, NodeCapabilities, derive_capabilities, impairment_of
 from etcdmeta.model.catch_up import NO_ANSWER, is_unwanted_copy
-from etcdmeta.model.doubts import Doubt, find_doubt, find_report, list_reports
+from etcdmeta.model.doubts import Doubt, find_doubt, find_report, list_awaited_nodes, list_reports
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import (
     CopyProgress,
@@ -45,6 +46,7 @@ from etcdmeta.model.entities import (
 )
 from etcdmeta.model.names import format_size, name_nodes, pluralize
 from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched
+from etcdmeta.model.restore_doubts import FILES_GONE, find_unlisted_overlaps
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, UNKNOWN_STATUS, NodeState, OwnerStatus
 from etcdmeta.model.times import MAX_TIME
@@ -56,7 +58,7 @@ CATCHING_UP = "catching-up"
 DAMAGED = "damaged"
 """What is shown in place of the status of an owner whose node has found its copy damaged, until that has healed."""
 IN_DOUBT = "in-doubt"
-"""What is shown in place of the status of an owner that must pull first; see `etcdmeta.model.doubts`."""
+"""What is shown in place of the status of an owner that refuses reads for a doubt; see `etcdmeta.model.doubts`."""
 
 
 class Health(StrEnum):
@@ -138,7 +140,9 @@ class OwnerDetails(NamedTuple):
     ``capabilities``: what its node can do now. ``misplaced``: its node does not match the policy's node selector.
 
     For a copy in doubt on a node that is up, ``pulls_from`` and ``awaits`` are the sources and the absent nodes of its
-    `Doubt`. ``pull_problem``: why a pull of its node fails, if this copy must pull first.
+    `Doubt`. ``pull_problem``: why a pull of its node fails, if this copy must pull first. ``is_binding``: the doubt
+    follows a restore, and the copy refuses reads also for absent nodes. ``awaits_reports``: ``awaits`` are the nodes
+    that have not reported their files since the restore.
     """
 
     record: ShardOwner
@@ -155,15 +159,24 @@ class OwnerDetails(NamedTuple):
     pulls_from: tuple[int, ...] = ()
     awaits: tuple[int, ...] = ()
     pull_problem: str = ""
+    is_binding: bool = False
+    awaits_reports: bool = False
 
     @property
     def is_in_doubt(self) -> bool:
         """Also true if it serves, because it awaits only absent nodes."""
-        return bool(self.pulls_from or self.awaits)
+        return self.refuses_reads or bool(self.awaits)
+
+    @property
+    def refuses_reads(self) -> bool:
+        """Whether a doubt keeps it from serving."""
+        return bool(self.pulls_from) or self.is_binding
 
     @property
     def absent_holders(self) -> tuple[int, ...]:
-        """Those of ``awaits`` from which it must pull because of a loss."""
+        """Those of ``awaits`` from which it must pull because of a loss or a restore."""
+        if self.awaits_reports:
+            return ()
         return tuple(node_id for node_id in self.awaits if node_id in self.record.holders)
 
     @property
@@ -203,7 +216,7 @@ class OwnerDetails(NamedTuple):
         """The status, or `DAMAGED`, `IN_DOUBT` or `CATCHING_UP`."""
         if self.record.damage:
             return DAMAGED
-        if self.pulls_from:
+        if self.refuses_reads:
             return IN_DOUBT
         return CATCHING_UP if self.catching_up else str(self.status)
 
@@ -281,7 +294,8 @@ class ShardStatus(NamedTuple):
     ``missing_nodes`` is how many more nodes the cluster needs for that.
     ``shared_zone`` is the failure zone with several owners, although they could be better spread; empty if there is
     none. ``reason`` explains anything unusual. ``revision`` is when the shard group was last changed. Times are
-    nanoseconds since 1970.
+    nanoseconds since 1970. ``unlisted_on``: the nodes that have files in its range of time which the restored metadata
+    lacks, so that reads fail.
 
     This is a plain dataclass, because there can be many thousands of them.
     """
@@ -305,6 +319,7 @@ class ShardStatus(NamedTuple):
     reason: str
     last_attempt: int
     revision: int
+    unlisted_on: tuple[int, ...] = ()
 
     @property
     def is_deleted(self) -> bool:
@@ -399,6 +414,9 @@ class ShardStatusBuilder:
         reported = () if doubts is None else list_reports(doubts)
         self.doubt_reports = {node: report for node, report in reported if self.availability.get(node) in _MAY_BE_UP}
         """Of the nodes that are up, and have copies in doubt."""
+        self._awaited = () if doubts is None else tuple(list_awaited_nodes(doubts))
+        self.unlisted_overlaps = {} if doubts is None else find_unlisted_overlaps(doubts)
+        """See `find_unlisted_overlaps`."""
 
     @classmethod
     def of(cls, snapshot: Snapshot, now: int, *, stale: bool = False) -> ShardStatusBuilder:
@@ -456,6 +474,7 @@ class ShardStatusBuilder:
                 reason,
                 shard.last_attempt,
                 group.mod_revision,
+                self.unlisted_overlaps.get(group.id, ()),
             )
 
     def build_like(
@@ -483,6 +502,7 @@ class ShardStatusBuilder:
                 like.reason,
                 last_attempt,
                 group.mod_revision,
+                like.unlisted_on,
             )
 
     def _describe_group(
@@ -539,10 +559,15 @@ class ShardStatusBuilder:
             pulls_from=pulls_from,
             awaits=awaits,
             pull_problem=self._find_pull_problem(owner.node_id) if pulls_from else "",
+            is_binding=doubt.is_binding,
+            awaits_reports=doubt.is_binding and bool(self._awaited),
         )
 
     def _find_doubt(self, shard: Shard, owner: ShardOwner) -> Doubt | None:
-        has_holders = bool(owner.holders) and self.availability.get(owner.node_id) in _MAY_BE_UP
+        is_up = self.availability.get(owner.node_id) in _MAY_BE_UP
+        if self._awaited and is_up and owner.has_intact_copy:  # Routers also refuse for an owner without a gate.
+            return Doubt((), self._awaited, is_binding=True)
+        has_holders = is_up and bool(owner.holders or owner.lacks_points)
         if self._doubts is None or owner.damage or not (has_holders or owner.node_id in self.doubt_reports):
             return None
         return find_doubt(self._doubts, shard, owner)
@@ -587,6 +612,9 @@ class ShardStatusBuilder:
             return Health.OK, "group deleted"
         health = health_of(owners, ready, wanted)
         reason = self._describe_problems(owners, ready, wanted)
+        if unlisted_on := self.unlisted_overlaps.get(group.id):
+            cause = f"unlisted files on {name_nodes(unlisted_on)} overlap it"
+            health, reason = Health.UNAVAILABLE, " · ".join(filter(None, [cause, reason]))
         if not self._stale:
             return health, reason
         return Health.UNKNOWN, f"last known {health}" + (f": {reason}" if reason else "")
@@ -596,6 +624,8 @@ class ShardStatusBuilder:
         if not owners:
             return "no owners"
         problems = [text for owner in owners if (text := self._describe_owner_problem(owner, ready))]
+        if any(owner.awaits_reports for owner in owners):
+            problems.insert(0, f"in doubt until the files of {name_nodes(self._awaited)} are reported")
         if ready and _lacks_writers(owners, wanted):
             problems.insert(0, "cannot be written")
         if len(owners) < wanted:
@@ -617,11 +647,15 @@ class ShardStatusBuilder:
         if owner.impairment and not owner.has_failed:
             text = f"{node}: {self._describe_impairment(owner)}"
             return f"{text}, must catch up" if owner.catching_up else text
+        if owner.awaits_reports:
+            return ""  # The shard says that once, and without the owner, because shards of one kind share their reason.
         if owner.pulls_from:
             failure = f", last try failed ({owner.pull_problem})" if owner.pull_problem else ""
             return f"{node} is in doubt, pulls from {name_nodes(owner.pulls_from)}{failure}"
         if owner.awaits:
             return f"{node} is in doubt, awaits {name_nodes(owner.awaits)}"
+        if owner.is_binding:
+            return f"{node} is in doubt, lacks points after a restore"
         if condition == CATCHING_UP:
             if not ready and owner.status == OwnerStatus.FAILED:
                 return f"{node} must catch up, and has no source"
@@ -651,7 +685,8 @@ class ShardStatusBuilder:
         if owner.catch_up_failure:
             return f"last try to heal failed ({owner.catch_up_failure})"
         if owner.record.serves:
-            return "steps back" if ready else "refuses the reads that touch the damage"
+            refused = "all reads" if owner.record.damage == FILES_GONE else "the reads that touch the damage"
+            return "steps back" if ready else f"refuses {refused}"
         if owner.status == OwnerStatus.COPYING:
             return f"heals{self._describe_copy(owner)}"
         return "heals by itself" if owner.catching_up and ready else ""
@@ -708,7 +743,7 @@ def _last_progress(owner: ShardOwner, progress: CopyProgress | None) -> int | No
 def count_writers(owners: Iterable[OwnerDetails]) -> int:
     """The owners that serve the shard or must only pull first, and can store points."""
     able = (owner for owner in owners if owner.capabilities.takes_writes and not owner.storage_problem)
-    return sum([owner.serves or bool(owner.pulls_from) for owner in able])
+    return sum([owner.serves or owner.refuses_reads for owner in able])
 
 
 def _lacks_writers(owners: Sequence[OwnerDetails], wanted: int) -> bool:

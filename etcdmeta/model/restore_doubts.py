@@ -5,6 +5,7 @@ schemas/README.md has the rules, under "Files after a restore". `etcdmeta.model.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from enum import Enum, auto
 
 from etcdmeta.errors import ShardUnavailable
@@ -76,6 +77,40 @@ def describe_unlisted(node_id: int, unlisted: UnlistedRange) -> str:
         f"node {node_id} has files of shard {list_some(unlisted.shards)}, which the restored metadata lacks: "
         f"{format_time(unlisted.start)} to {format_time(unlisted.end)}"
     )
+
+
+def list_blocked_ranges(snapshot: Snapshot) -> list[tuple[int, UnlistedRange, PolicyView]]:
+    """Like `list_unlisted_ranges`, with each policy whose reads fail. A range whose policy is missing has none."""
+    ranges = list_unlisted_ranges(snapshot)
+    policies = [policy for database in snapshot.databases() for policy in database.policies()] if ranges else []
+    found: dict[tuple[int, str, str], list[PolicyView]] = {}
+    blocked = []
+    for node_id, unlisted in ranges:
+        key = unlisted.policy_id, unlisted.database, unlisted.policy
+        if key not in found:
+            found[key] = [policy for policy in policies if applies_to(unlisted, policy)]
+        blocked += [(node_id, unlisted, policy) for policy in found[key]]
+    return blocked
+
+
+def find_unlisted_overlaps(snapshot: Snapshot) -> dict[int, tuple[int, ...]]:
+    """By the id of each live group that an unlisted range overlaps, the ids of the nodes with the files."""
+    nodes_by_range: dict[tuple[int, int, int], tuple[PolicyView, set[int]]] = {}
+    for node_id, unlisted, policy in list_blocked_ranges(snapshot):
+        _, node_ids = nodes_by_range.setdefault((policy.id, unlisted.start, unlisted.end), (policy, set()))
+        node_ids.add(node_id)
+    overlaps: dict[int, set[int]] = defaultdict(set)
+    for (_, start, end), (policy, node_ids) in nodes_by_range.items():
+        for group in policy.groups_between(start, end - 1):
+            overlaps[group.id] |= node_ids
+    return {group_id: tuple(sorted(node_ids)) for group_id, node_ids in overlaps.items()}
+
+
+def may_keep_files(snapshot: Snapshot, node_id: int, shard_id: int) -> bool:
+    """Whether the node keeps files of the shard from before a restore, or has yet to say so."""
+    if (report := snapshot.file_report(node_id)) is not None:
+        return report.keeps(shard_id)
+    return node_id in list_awaited_nodes(snapshot)
 
 
 def require_reports(snapshot: Snapshot) -> None:

@@ -319,11 +319,12 @@ def evaluate_statuses(
         if node_ids:
             selected = _on_nodes(snapshot, selected, frozenset(node_ids))
         by_age = {False: selected} if is_deleted else _split_by_age(view, selected, builder.now)
-        for is_old, of_tier in by_age.items():
+        for (is_old, unlisted_on), part in _split_by_unlisted(by_age, builder.unlisted_overlaps).items():
             unmatched = builder.find_unmatched(policy, is_old=is_old)
-            sure, doubted = (of_tier, {}) if is_deleted else _split_by_doubt(of_tier, builder.doubt_reports, discarded)
+            sure, doubted = (part, {}) if is_deleted else _split_by_doubt(part, builder.doubt_reports, discarded)
             for kind, of_kind in chain(kinds_with(unmatched).split(sure).items(), doubted.items()):
-                members[policy.replicas, is_deleted, is_old, unmatched, kind][database.name, policy.name] = of_kind
+                key = policy.replicas, is_deleted, is_old, unlisted_on, unmatched, kind
+                members[key][database.name, policy.name] = of_kind
     kinds = _evaluate_kinds(snapshot, builder, policies, members.values())
     is_whole = group_ids is None and not (shard_ids or node_ids or include_deleted)
     return ShardStatuses(snapshot, builder, policies, kinds, is_whole=is_whole)
@@ -343,12 +344,30 @@ def _split_by_age(policy: PolicyView, patterns: ShardsByPattern, now: int) -> di
     return {False: young, True: old}
 
 
+def _split_by_unlisted(
+    by_age: Mapping[bool, ShardsByPattern], overlaps: Mapping[int, tuple[int, ...]]
+) -> Mapping[tuple[bool, tuple[int, ...]], ShardsByPattern]:
+    """The shards by whether they are old, and by the nodes whose unlisted files overlap them."""
+    if not overlaps:
+        return {(is_old, ()): patterns for is_old, patterns in by_age.items()}
+    parts: defaultdict[tuple[bool, tuple[int, ...]], dict[OwnerPattern, list[ShardRef]]] = defaultdict(dict)
+    for is_old, patterns in by_age.items():
+        for pattern, refs in patterns.items():
+            for ref in refs:
+                _, group_id, _ = ref
+                parts[is_old, overlaps.get(group_id, ())].setdefault(pattern, []).append(ref)
+    return parts
+
+
 def _find_discarding_nodes(snapshot: Snapshot) -> Mapping[int, tuple[int, ...]]:
-    """By shard id, the nodes whose leftover files of it are discarded."""
+    """By shard id, the nodes whose files of it are discarded or released."""
     found: dict[int, tuple[int, ...]] = {}
     for record in filter(None, map(snapshot.leftovers, snapshot.tables.leftovers)):
         for shard_id in record.discarded:
             found[shard_id] = (*found.get(shard_id, ()), record.node_id)
+    for report in filter(None, map(snapshot.file_report, snapshot.tables.file_reports)):
+        for shard_id in report.released:
+            found[shard_id] = (*found.get(shard_id, ()), report.node_id)
     return found
 
 

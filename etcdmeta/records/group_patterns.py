@@ -67,7 +67,5 @@ def _peculiarity(shard: pb.Shard, o: pb.ShardOwner) -> Hashable:
     missed_writes = o.HasField("catch_up_attempt") and o.catch_up_attempt == o.attempt
     failures = min(o.retries, MAX_FAILED_COPIES), o.faulty_source
     damage = o.damage, o.damage_accepted, o.healing_problem
-    holders: Hashable = tuple(o.holders), tuple(shard.damaged_holders), o.lacks_points
-    if shard.HasField("restore_doubt") and (o.holders or o.lacks_points):
-        holders = shard.id  # A node's files can be released shard by shard.
+    holders = tuple(o.holders), tuple(shard.damaged_holders), o.lacks_points, shard.HasField("restore_doubt")
     return o.status, o.reason, o.source, missed_writes, o.has_served, failures, damage, holders

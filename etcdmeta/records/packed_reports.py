@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 
 from etcdmeta.records.pb import records_pb2 as pb
 
-_SHARD_LISTS = ("shards", "kept", "released")
+_SHARD_LISTS = ("shards", "kept", "released", "unnoted")
 _MAX_UNPACKED_BYTES = 16 << 20
 """Enough for millions of shards. It keeps a record of 1 MiB from filling the memory of every reader."""
 
@@ -69,7 +69,7 @@ def read_packed_lists(content: bytes) -> pb.PackedLists:
         raise DecodeError(f"its packed lists are damaged: {error}") from None
     if not decompressor.eof:
         raise DecodeError("its packed lists are incomplete or too large")
-    lists = [packed.shards, packed.kept, packed.released]
+    lists = [packed.shards, packed.kept, packed.released, packed.unnoted]
     lists += [gaps for steps in packed.steps for gaps in (steps.merged, steps.failed)]
     if sum(packed.ids) >= 2**64 or any(gaps and sum(gaps) >= len(packed.ids) for gaps in lists):
         raise DecodeError("its packed lists have an invalid id or position")

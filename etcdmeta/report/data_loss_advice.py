@@ -13,6 +13,7 @@ from etcdmeta.model.health import (
 )
 from etcdmeta.model.holders import list_possible_holders
 from etcdmeta.model.moves import PlannedMove
+from etcdmeta.model.restore_doubts import FILES_GONE
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.start_counts import can_push
 from etcdmeta.model.states import OwnerStatus
@@ -94,6 +95,11 @@ def advise_on_last_damaged_copy(snapshot: Snapshot, status: ShardStatus) -> list
         return [Advice(repair, "once that cause is removed; merges all copies")]
     if any(owner.record.damage_accepted for owner in serving):
         return [Advice(repair, "the loss is accepted; waits, then merges all copies")]
+    if all(owner.record.damage == FILES_GONE for owner in serving):
+        return [
+            Advice(repair, "serves what is left of its points, which can be nothing"),
+            Advice(f"etcdmeta group delete {status.group_id}", "instead; deletes all shards of the group"),
+        ]
     return [Advice(repair, "merges all copies; gives up what none has intact")]
 
 

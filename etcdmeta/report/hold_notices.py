@@ -6,15 +6,17 @@ import time
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from etcdmeta.model.files_after_restore_rules import kept_files, unmerged_files
+from etcdmeta.model.doubts import find_report, list_awaited_nodes
+from etcdmeta.model.files_after_restore_rules import find_unnoted_files, kept_files, unmerged_files
 from etcdmeta.model.leftover_files_rules import find_last_copies
-from etcdmeta.model.merge_status import merge_status
-from etcdmeta.model.names import list_some, pluralize
+from etcdmeta.model.merge_status import is_merge_complete
+from etcdmeta.model.names import list_some, name_nodes, pluralize
 from etcdmeta.model.plans import PlanState
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.holders import find_unpulled_files
 from etcdmeta.report.leftover_notices import find_hand_over_warnings, find_stuck_files, name_shards
+from etcdmeta.report.restore_troubles import WAIT_FOR_MERGE, advise_on_awaited_nodes, find_restore_troubles
 
 _REPEAT_DELETIONS = (
     "repeat the deletions of points that are newer than the restored metadata, because their points can be back; "
@@ -30,10 +32,21 @@ def advise_on_hold(snapshot: Snapshot) -> list[Advice]:
     if not any(node.uses_gate for node in snapshot.nodes()):
         return [Advice("etcdmeta cluster release", "when the owners have all points")]
     last = Advice(remark=f"After the release, {_REPEAT_DELETIONS}.")
-    if merge_status(snapshot).is_complete:
-        return [Advice("etcdmeta cluster release", "all copies are merged"), last]
-    merge = Advice("etcdmeta cluster merge", "gives owners the points they lack")
-    return [merge, Advice("etcdmeta cluster release"), last]
+    if is_merge_complete(snapshot):
+        return [Advice("etcdmeta cluster release", "no owner waits for points"), last]
+    waiting = advise_on_awaited_nodes(snapshot, time.time_ns()) or [WAIT_FOR_MERGE]
+    return [*waiting, Advice("etcdmeta cluster release", "afterwards"), last]
+
+
+def describe_next_steps(snapshot: Snapshot) -> str:
+    """For the end of a command that has restored the cluster."""
+    hold = "plans, repair and retention wait until you release the cluster: see `etcdmeta help recovery`"
+    if not any(node.uses_gate for node in snapshot.nodes()):
+        return hold
+    return (
+        "start the nodes that are stopped: reads fail until all have reported their files, and the owners have pulled "
+        f"what they lack, which `etcdmeta health` shows; {hold}"
+    )
 
 
 def warn_of_undone_deletions(restored: Snapshot) -> list[str]:
@@ -54,7 +67,14 @@ def find_file_warnings(snapshot: Snapshot) -> Iterator[str]:
     by_node = kept_files(snapshot)
     if kept := {node_id: shard_ids for node_id, shard_ids in by_node.items() if shard_ids}:
         yield f"files from before a restore are kept: {describe_kept_files(kept)}; see `etcdmeta cluster files`"
-    if (kept or snapshot.is_held) and (unknown := [f"n{n}" for n, shard_ids in by_node.items() if shard_ids is None]):
+    if unnoted := find_unnoted_files(snapshot):
+        yield (
+            "reads may miss the points of kept files that the metadata lacks, and whose range of time is unknown: "
+            f"{describe_kept_files(unnoted)}; see `etcdmeta cluster files`"
+        )
+    awaited = list_awaited_nodes(snapshot)  # They have a trouble of their own.
+    unknown = [f"n{n}" for n, shard_ids in by_node.items() if shard_ids is None and n not in awaited]
+    if unknown and (kept or snapshot.is_held):
         yield f"it is unknown which files from before the restore are on {list_some(unknown)}: not reported"
     yield from find_hand_over_warnings(snapshot)
 
@@ -74,11 +94,16 @@ def describe_removed_files(snapshot: Snapshot, node_ids: Collection[int]) -> lis
                 f"{pluralize(len(shard_ids), 'shard')}: {list_some(shard_ids)}; they are not moved, and "
                 "`etcdmeta cluster files` lists no removed nodes"
             )
+        elif node_id in list_awaited_nodes(snapshot):
+            warnings.append(
+                f"node {node_id} has not reported its files since the restore: its removal gives up the points that "
+                "only it has, also of shards that it does not own, and reads then succeed without them"
+            )
         elif snapshot.is_held and by_node.get(node_id, ()) is None:
             warnings.append(f"node {node_id} has not reported its files since the restore: it may have the only copies")
         if unpulled := find_unpulled_files(snapshot, node_id):
             warnings.append(
-                f"the owners of {name_shards(unpulled)} have not pulled from node {node_id} since a loss: its removal "
+                f"the owners of {name_shards(unpulled)} have not pulled from node {node_id}: its removal "
                 f"gives up the points that only it has; first see `etcdmeta shard explain {min(unpulled)}`"
             )
         if stuck := set[int]().union(*find_stuck_files(snapshot, node_id).values()) - unpulled:
@@ -99,9 +124,9 @@ def describe_release(snapshot: Snapshot) -> list[str]:
     from etcdmeta.model.expiry import expired_groups
     from etcdmeta.model.max_size import measure_usage
 
-    risks = list(find_file_warnings(snapshot))
-    if not merge_status(snapshot).is_complete:
-        risks.append("not all copies were merged: a move may keep one that lacks points, and remove a complete one")
+    troubles = find_restore_troubles(snapshot, time.time_ns())
+    risks = [f"{trouble.words}; the release does not end that" for trouble in troubles]
+    risks += [*find_file_warnings(snapshot), *_warn_of_unmerged_copies(snapshot)]
     if plans := [plan.id for plan in snapshot.plans() if plan.state in {PlanState.RUNNING, PlanState.ABORTING}]:
         risks.append(f"{pluralize(len(plans), 'plan')} will continue: {list_some(plans)}")
     if expired := sum(1 for _ in expired_groups(snapshot, time.time_ns())):
@@ -113,6 +138,19 @@ def describe_release(snapshot: Snapshot) -> list[str]:
     if any(node.uses_gate for node in snapshot.nodes()):
         risks.append(f"after the release, {_REPEAT_DELETIONS}")
     return risks
+
+
+def _warn_of_unmerged_copies(snapshot: Snapshot) -> Iterator[str]:
+    """A doubt protects a shard also after the release. But only nodes that compare their files can raise one."""
+    if is_merge_complete(snapshot):
+        return
+    if unable := [node.id for node in snapshot.nodes() if not (node.uses_gate and find_report(snapshot, node.id))]:
+        yield (
+            f"not all copies were merged, because {name_nodes(unable)} cannot pull: a move may keep one that lacks "
+            "points, and remove a complete one"
+        )
+    else:
+        yield "not all copies are merged yet: the nodes continue, and `etcdmeta cluster merge` waits for them"
 
 
 def summarise_hold(snapshot: Snapshot) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Finds the shards whose owners must still pull after a loss, and says why a holder cannot be asked."""
+"""Finds the shards whose owners must still pull after a loss or a restore, and says why a holder cannot be asked."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from etcdmeta.model.doubts import find_doubt_after_loss
 from etcdmeta.model.entities import Shard
 from etcdmeta.model.holders import list_lacking_owners
-from etcdmeta.model.leftover_files_rules import find_discarded
+from etcdmeta.model.leftover_files_rules import find_discarded, find_released
 from etcdmeta.model.moves import describe_down
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.codec import parse_group
 from etcdmeta.records.group_patterns import has_holders
+from etcdmeta.records.pb import records_pb2 as pb
 
 
 def list_shards_with_holders(snapshot: Snapshot) -> Iterator[Shard]:
@@ -22,11 +23,15 @@ def list_shards_with_holders(snapshot: Snapshot) -> Iterator[Shard]:
             continue
         group = parse_group(value)
         if not group.HasField("deleted_at"):
-            yield from (snapshot.shard(shard.id) for shard in group.shards if any(o.holders for o in shard.owners))
+            yield from (snapshot.shard(shard.id) for shard in group.shards if _waits(shard))
+
+
+def _waits(shard: pb.Shard) -> bool:
+    return any(owner.holders or owner.lacks_points for owner in shard.owners)
 
 
 def find_doubts_after_losses(snapshot: Snapshot) -> dict[int, set[int]]:
-    """By node id, the shards of which its copy is in doubt after a loss."""
+    """By node id, the shards of which its copy is in doubt after a loss or a restore."""
     found: dict[int, set[int]] = defaultdict(set)
     for shard in list_shards_with_holders(snapshot):
         for owner in shard.intact_owners():
@@ -36,9 +41,9 @@ def find_doubts_after_losses(snapshot: Snapshot) -> dict[int, set[int]]:
 
 
 def find_unpulled_files(snapshot: Snapshot, node_id: int) -> set[int]:
-    """The shards whose owners have not pulled from this node since a loss, also if it is removed by now."""
+    """The shards whose owners have not pulled from this node, also if it is removed by now."""
     unpulled = {shard.id for shard in list_shards_with_holders(snapshot) if list_lacking_owners(shard, node_id)}
-    return unpulled.difference(find_discarded(snapshot, node_id))
+    return unpulled.difference(find_discarded(snapshot, node_id), find_released(snapshot, node_id))
 
 
 def describe_absent_holder(snapshot: Snapshot, shard: Shard, holder_id: int) -> str:

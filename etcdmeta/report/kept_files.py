@@ -2,12 +2,31 @@
 
 from __future__ import annotations
 
-from etcdmeta.model.files_after_restore_rules import kept_files, unmerged_files, was_restored
-from etcdmeta.model.names import list_some
+from etcdmeta.model.files_after_restore_record import UnlistedRange
+from etcdmeta.model.files_after_restore_rules import find_unnoted_files, kept_files, unmerged_files, was_restored
+from etcdmeta.model.names import format_policy, list_some, name_nodes
+from etcdmeta.model.restore_doubts import list_unlisted_ranges
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.report.items import Id, Item
+from etcdmeta.model.times import format_time
+from etcdmeta.report.advice import Advice
+from etcdmeta.report.items import Id, Item, OptionalText, Time
 from etcdmeta.report.leftover_files import LeftoverItem, make_leftover_items
 from etcdmeta.report.listing import Column, Listing
+from etcdmeta.report.text import format_period
+
+_MAX_SHARDS_IN_COMMAND = 3
+
+
+class UnlistedRangeItem(Item):
+    """Reads of this range fail, because the node has files of ``shards`` there, which the restored metadata lacks.
+
+    ``policy``: ``DB.POLICY``; null if the range applies to all policies.
+    """
+
+    policy: OptionalText
+    start: Time
+    end: Time
+    shards: list[Id]
 
 
 class KeptFilesItem(Item, kind="KeptFilesList", plural="nodes with files from before a restore"):
@@ -16,6 +35,7 @@ class KeptFilesItem(Item, kind="KeptFilesList", plural="nodes with files from be
     - ``kept``: shards of which it has files, although it does not serve them.
     - ``unlisted``: those of them that the metadata does not have. Their points cannot be read.
     - ``unmerged``: those of them that the metadata has, and whose serving owners may lack points of these files.
+    - ``unlistedRanges``: where reads fail because of these files.
     - ``leftovers``: its other files of shards that it no longer owns. Null if it has never listed any.
 
     If the cluster was never restored, only nodes with leftover files have an item, and their other lists are empty.
@@ -27,6 +47,7 @@ class KeptFilesItem(Item, kind="KeptFilesList", plural="nodes with files from be
     unlisted: list[Id] | None
     unmerged: list[Id] | None
     leftovers: list[LeftoverItem] | None = None
+    unlisted_ranges: tuple[UnlistedRangeItem, ...] = ()
 
 
 def make_files_listing(snapshot: Snapshot) -> Listing[KeptFilesItem]:
@@ -40,6 +61,7 @@ def make_files_listing(snapshot: Snapshot) -> Listing[KeptFilesItem]:
             unlisted = [i for i in kept if snapshot.find_shard(i) is None]
             listed = unmerged.get(node.id, set()).difference(unlisted)
             lists = {"kept": kept, "unlisted": unlisted, "unmerged": sorted(listed)}
+            lists["unlisted_ranges"] = _make_range_items(snapshot, node.id)
         items.append(KeptFilesItem.of(node, node=node.id, leftovers=leftovers, **lists))
 
     def count(shard_ids: list[int] | None) -> str:
@@ -57,9 +79,51 @@ def make_files_listing(snapshot: Snapshot) -> Listing[KeptFilesItem]:
             Column("SHARDS", lambda item: "not reported" if item.kept is None else list_some(item.kept, 3) or "-"),
         ),
         name=lambda item: str(item.node),
-        csv_cells={"leftovers": _join_leftover_shards},
+        csv_cells={"leftovers": _join_leftover_shards, "unlistedRanges": _join_ranges},
         summary={"restored": was_restored(snapshot), "held": snapshot.is_held},
     )
+
+
+def _make_range_items(snapshot: Snapshot, node_id: int) -> tuple[UnlistedRangeItem, ...]:
+    report = snapshot.file_report(node_id)
+    ranges = () if report is None else report.kept_unlisted
+    return tuple(UnlistedRangeItem.of(each, policy=name_unlisted_policy(each)) for each in ranges)
+
+
+def name_unlisted_policy(unlisted: UnlistedRange) -> str:
+    """Empty if the range applies to all policies."""
+    return format_policy(unlisted.database, unlisted.policy) if unlisted.database else ""
+
+
+RANGE_COLUMNS: tuple[Column[tuple[int, UnlistedRange]], ...] = (
+    Column("NODE", lambda row: f"n{row[0]}", right=True),
+    Column("UNLISTED IN", lambda row: name_unlisted_policy(row[1]) or "all policies"),
+    Column("READS FAIL FOR", lambda row: format_period(row[1].start, row[1].end)),
+    Column("SHARDS", lambda row: list_some(row[1].shards, 3)),
+)
+"""For the result of `list_unlisted_ranges`."""
+
+
+def advise_on_unlisted_files(snapshot: Snapshot) -> list[Advice]:
+    """How to get back the shards that a restore has lost, or to give them up."""
+    lost = {node_id: set(shard_ids) for node_id, shard_ids in find_unnoted_files(snapshot).items()}
+    for node_id, unlisted in list_unlisted_ranges(snapshot):
+        lost.setdefault(node_id, set()).update(unlisted.shards)
+    if not lost:
+        return []
+    shard_ids = sorted(set[int]().union(*lost.values()))
+    release = "etcdmeta cluster release-files"
+    if len(shard_ids) <= _MAX_SHARDS_IN_COMMAND:
+        release += "".join(f" --shard {shard_id}" for shard_id in shard_ids)
+    remark = (
+        f"The metadata lacks shards whose files are on {name_nodes(lost)}. To get them back, take back the restore "
+        "with newer metadata, or write their points again and then release the files."
+    )
+    return [Advice(remark=remark), Advice("etcdmeta help recovery", "says how"), Advice(release, "gives them up")]
+
+
+def _join_ranges(item: KeptFilesItem) -> str:
+    return ",".join(f"{format_time(each.start)}/{format_time(each.end)}" for each in item.unlisted_ranges)
 
 
 def _join_leftover_shards(item: KeptFilesItem) -> str:

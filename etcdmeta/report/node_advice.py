@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
+from etcdmeta.model.doubts import list_awaited_nodes
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import FLAPPING_COUNT, FLAPPING_WINDOW, Node
 from etcdmeta.model.health import Health, ShardStatus, count_kinds, format_seconds
@@ -17,6 +18,7 @@ from etcdmeta.model.times import format_time
 from etcdmeta.quoting import quote_text
 from etcdmeta.report.advice import MAX_NODES_IN_COMMAND, Advice, find_target_nodes, show_nodes
 from etcdmeta.report.data_loss_advice import force_best_copy
+from etcdmeta.report.holders import find_unpulled_files
 
 
 def rank_down_nodes(statuses: Iterable[ShardStatus], down_node_ids: Iterable[int]) -> list[int]:
@@ -76,6 +78,11 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
             "only if it was rebuilt, or is gone for good; then look here again",
         )
         return
+    if node.id in list_awaited_nodes(snapshot):
+        yield from advise_on_awaited_node(snapshot, node.id, now)
+        return
+    if unpulled := find_unpulled_files(snapshot, node.id):
+        yield Advice(remark=f"The owners of {pluralize(len(unpulled), 'shard')} must still pull points from it.")
     counted = evaluate_node_shards(snapshot, node.id, now).kinds()
     shards = [shard for shard, _ in counted]
     if not shards:
@@ -83,6 +90,8 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
         return
     last_copies = sum(number for shard, number in counted if _has_last_copy(shard, node.id))
     if all(shard.ready for shard in shards):
+        if snapshot.is_held:
+            yield Advice("etcdmeta cluster release", "first, if its shards are to be copied")
         yield from _replace_or_remove(snapshot, node, shards, now)
     remove = f"etcdmeta node remove {node.id} --force --reason 'data lost'"
     if not last_copies and any(shard.is_unwritable for shard in shards):
@@ -95,7 +104,8 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
         )
     yield Advice(remark="If its data is lost, for example because it was rebuilt with an empty disk:")
     for shard in shards:
-        if not shard.ready and (forced := force_best_copy(snapshot, shard, "another node may have a part of it")):
+        is_lost = not (shard.ready or any(owner.is_binding for owner in shard.owners))
+        if is_lost and (forced := force_best_copy(snapshot, shard, "another node may have a part of it")):
             yield from forced
             yield Advice(remark="Look here again for further such shards, before you go on.")
             break
@@ -104,6 +114,15 @@ def advise_on_lost_node(snapshot: Snapshot, node: Node, now: int) -> Iterator[Ad
     else:
         yield Advice(remove)
     yield Advice("etcdmeta shard repair", "after its agent has started as a new node")
+
+
+def advise_on_awaited_node(snapshot: Snapshot, node_id: int, now: int) -> Iterator[Advice]:
+    """For a node whose files all reads wait for after a restore. No shard can be copied meanwhile."""
+    yield Advice(remark=f"All reads fail until the database of n{node_id} runs, and has reported its files.")
+    shards = [shard for shard, _ in evaluate_node_shards(snapshot, node_id, now).kinds()]
+    remove = f"etcdmeta node remove {node_id}" + " --force --reason gone" * bool(shards)
+    remove += " --allow-last" * any(_has_last_copy(shard, node_id) for shard in shards)
+    yield Advice(remove, "only if it is gone for good; gives up what only it has")
 
 
 def _replace_or_remove(snapshot: Snapshot, node: Node, shards: Sequence[ShardStatus], now: int) -> Iterator[Advice]:

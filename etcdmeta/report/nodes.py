@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from etcdmeta.model.capabilities import Impairment
 from etcdmeta.model.damaged_copies import count_damaged_copies
-from etcdmeta.model.doubts import find_report
+from etcdmeta.model.doubts import find_report, list_awaited_nodes
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, Node
 from etcdmeta.model.epochs import generations_behind, is_generation_unreported
@@ -126,7 +126,7 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
     """Return a listing of nodes, for all formats. ``is_current``: False if the snapshot no longer follows etcd."""
     now, owners = time.time_ns(), snapshot.owner_counts()
     damaged = count_damaged_copies(snapshot)
-    after_loss = find_doubts_after_losses(snapshot)
+    after_loss = {} if list_awaited_nodes(snapshot) else find_doubts_after_losses(snapshot)
     items = [
         make_node_item(snapshot, node, now, owners.get(node.id, 0), damaged[node.id], after_loss.get(node.id, ()))
         for node in nodes
@@ -210,7 +210,7 @@ def make_node_item(
     """Return a node in the format of the JSON output.
 
     ``now``: nanoseconds. ``owners``: its number of shards. ``damaged``: how many of them are damaged there.
-    ``after_loss``: the ids of those that are in doubt there after a loss.
+    ``after_loss``: the ids of those that are in doubt there after a loss or a restore.
     """
     live = snapshot.is_live(node.id)
     liveness = None if node.state == NodeState.REMOVED else snapshot.liveness(node.id)
@@ -270,9 +270,12 @@ def make_node_item(
 
 
 def _count_doubts(snapshot: Snapshot, node_id: int, owners: int, after_loss: Collection[int]) -> int:
-    report = None if snapshot.is_live(node_id) is False else find_report(snapshot, node_id)
-    if report is None:
+    if snapshot.is_live(node_id) is False:
         return 0
+    if list_awaited_nodes(snapshot):
+        return owners
+    if (report := find_report(snapshot, node_id)) is None:
+        return len(after_loss)
     return owners if report.has_all_shards else len({*report.shards, *after_loss})
 
 

@@ -35,6 +35,7 @@ from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
 from etcdmeta.report.misplaced import advise_on_misplaced_shard
 from etcdmeta.report.node_advice import advise_on_down_nodes, rank_down_nodes
 from etcdmeta.report.repair_advice import advise_on_space_for_repair
+from etcdmeta.report.restore_troubles import SEE_UNLISTED_FILES, advise_on_awaited_nodes
 
 
 def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[PlannedMove], now: int) -> list[Advice]:
@@ -46,15 +47,21 @@ def advise_on_shard(snapshot: Snapshot, status: ShardStatus, plans: Sequence[Pla
         return []
     if status.health is Health.UNKNOWN:
         return [CHECK_ETCD]
+    if awaited := advise_on_awaited_nodes(snapshot, now):
+        return awaited
     if was_deleted_for_size(status):
         return delete_group_again(status)
+    if status.unlisted_on and status.ready:
+        return [SEE_UNLISTED_FILES]
     targets = find_target_nodes(snapshot)
 
     # First come the steps that lose no points.
     down = dict.fromkeys([*list_needed_down_nodes(snapshot, status), *list_down_former_owners(snapshot, status)])
     advice = advise_on_owners(snapshot, [status], list(down), now)
-    if pulls := advise_on_pulls([status], len(status.owners)):
+    if pulls := advise_on_pulls(snapshot, [status], len(status.owners)):
         return advice + pulls  # What else it needs shows afterwards.
+    if not status.ready and any(owner.is_binding for owner in status.owners):
+        return [*advice, *advise_on_absent_holders(snapshot, status)]
     advice += advise_on_catching_up(snapshot, [(status, 1)], len(status.owners))
     advice += advise_on_missing_space(snapshot, [status], len(status.owners))
     advice += restart_blocked_copies(status, plans, targets)

@@ -43,6 +43,7 @@ from etcdmeta.model.holders import list_possible_holders
 from etcdmeta.model.moves import MoveState, PlannedMove, find_active_moves
 from etcdmeta.model.names import format_policy, format_size, name_nodes, pluralize
 from etcdmeta.model.plans import PlanState, name_kind
+from etcdmeta.model.restore_doubts import FILES_GONE
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OWNER_STATUSES, SERVING_STATUSES, OwnerStatus
 from etcdmeta.model.verification_results import last_verified
@@ -223,6 +224,7 @@ def explain_shard(
         why=[
             _describe_shard(status),
             *_explain_health(snapshot, status),
+            *_explain_unlisted_files(status),
             *_explain_damage(snapshot, status),
             *_explain_down_former_owners(snapshot, status),
             *explain_misplaced(snapshot, status, now),
@@ -315,6 +317,8 @@ def _explain_health(snapshot: Snapshot, status: ShardStatus) -> tuple[str, ...]:
     serving = f"{status.ready} of its {owners} {'serve' if status.ready > 1 else 'serves'} it; {policy_wants}."
     serving_rule = " ".join(_list_serving_rules(status))
     match status.health:
+        case Health.UNAVAILABLE if status.unlisted_on and status.ready:
+            return (serving,)
         case Health.UNAVAILABLE if is_served_only_damaged(status):
             return (f"No owner serves an intact copy of it; {policy_wants}.",)
         case Health.UNAVAILABLE:
@@ -341,6 +345,14 @@ def _explain_health(snapshot: Snapshot, status: ShardStatus) -> tuple[str, ...]:
             return (serving,)
 
 
+def _explain_unlisted_files(status: ShardStatus) -> Iterator[str]:
+    if status.unlisted_on:
+        yield (
+            f"Reads fail, because files on {name_nodes(status.unlisted_on)} have points in its range of time, and "
+            "belong to shards that the restored metadata lacks."
+        )
+
+
 def _describe_data_without_owners(snapshot: Snapshot, shard_id: int) -> tuple[str, str]:
     """Return what is left of the data, and the kind of owner that a repair assigns."""
     holders = list_holders_of_ownerless(snapshot, shard_id)
@@ -358,7 +370,9 @@ def _list_serving_rules(status: ShardStatus) -> Iterator[str]:
     yield f"An owner serves a shard when it is {serving_statuses} and its node is live."
     if any(owner.condition == DAMAGED for owner in status.owners):
         yield "A damaged owner does not count."
-    if any(owner.is_in_doubt for owner in status.owners):
+    if any(owner.is_binding for owner in status.owners):
+        yield "A copy that is in doubt after a restore does not count."
+    elif any(owner.is_in_doubt for owner in status.owners):
         yield "A copy in doubt makes it degraded, and does not count while it must pull from a live node."
     if list_unreachable_owners(status):
         yield "One that other nodes cannot reach does not serve it."
@@ -384,7 +398,8 @@ def _explain_damage(snapshot: Snapshot, status: ShardStatus) -> Iterator[str]:
             writes = (
                 f"Writes wait for {intact}" if intact else _describe_writes(snapshot, status.shard_id, owner.node_id)
             )
-            yield f"{node} refuses the reads that touch the damage, and discards nothing by itself. {writes}."
+            refused = "all reads" if record.damage == FILES_GONE else "the reads that touch the damage"
+            yield f"{node} refuses {refused}, and discards nothing by itself. {writes}."
         if owner.storage_problem:
             yield f"{node} can neither remove the damaged parts nor heal now: {owner.storage_problem.summary}."
         elif owner.impairment:
@@ -413,7 +428,7 @@ def _explain_down_former_owners(snapshot: Snapshot, status: ShardStatus) -> Iter
 
 
 def _is_pulling(status: ShardStatus) -> bool:
-    return any(owner.pulls_from for owner in status.owners)
+    return any(owner.refuses_reads for owner in status.owners)
 
 
 def _describe_hand_overs(events: Iterable[HistoryEntry]) -> list[str]:

@@ -57,7 +57,7 @@ class ShardOwnerItem(Item):
     - ``misplaced``: its node does not match the node selector of the policy.
     - ``pullsFrom``: the copy is in doubt, and serves when it has pulled from these nodes. ``pullProblem``: null, or why
       a pull of its node fails. ``awaits``: it must also pull from these nodes, but serves while they are absent.
-      After a loss, both can name former owners.
+      After a loss or a restore, both can name former owners. After a restore, it may refuse reads for ``awaits``, too.
     """
 
     node_id: Id

@@ -38,6 +38,8 @@ PROBLEM_NAMES = {
     CATCHING_UP: "catching up",
     DAMAGED: "damaged",
     IN_DOUBT: "in doubt",
+    "unreported": "files not reported",
+    "unlisted": "unlisted files",
     "gone": "node removed",
     "failed": "failed",
     "unknown": "status unknown to this version",
@@ -111,13 +113,24 @@ def _find_causes(status: ShardStatus) -> Iterator[_Cause]:
         yield "misplaced", 0, ""
     if not status.is_deleted:
         yield from _find_halted_and_impaired_owners(status)
-        yield from ((IN_DOUBT, owner.node_id, owner.pull_problem) for owner in status.owners if owner.is_in_doubt)
+        yield from _find_doubts(status)
     if status.health is Health.OK:
         yield from _find_lost_spare_owners(status)
     elif any(owner.condition in _OWNER_PROBLEMS for owner in status.owners):
         yield from _find_owner_causes(status)
     else:
         yield from _find_shard_causes(status)
+
+
+def _find_doubts(status: ShardStatus) -> Iterator[_Cause]:
+    """Shards of one kind can have different owners, so a doubt about all shards names no owner."""
+    yield from (("unlisted", node_id, "") for node_id in status.unlisted_on)
+    for owner in status.owners:
+        if owner.awaits_reports:
+            yield from (("unreported", node_id, "") for node_id in owner.awaits)
+            return
+        if owner.is_in_doubt:
+            yield IN_DOUBT, owner.node_id, owner.pull_problem
 
 
 def _find_halted_and_impaired_owners(status: ShardStatus) -> Iterator[_Cause]:

@@ -41,7 +41,7 @@ OF_HEALTH = {
 
 
 class ShardCounts(NamedTuple):
-    """The shards that no owner serves, and the others at which an owner catches up."""
+    """The shards that cannot be read, and the others at which an owner catches up."""
 
     unavailable: int
     catching_up: int
@@ -50,7 +50,7 @@ class ShardCounts(NamedTuple):
 def count_troubled_shards(statuses: Iterable[ShardStatus]) -> ShardCounts:
     unavailable = catching_up = 0
     for status, number in count_kinds(statuses):
-        if not status.ready:
+        if not status.ready or status.unlisted_on:
             unavailable += number
         elif any(map(is_catching_up_now, status.owners)):
             catching_up += number
@@ -111,7 +111,7 @@ def is_catching_up_now(owner: OwnerDetails) -> bool:
 
 
 def _find_troubles(status: ShardStatus, planned: Collection[int]) -> Iterator[Kind]:
-    if not status.ready:  # The shard is unavailable, which is worse than all of these.
+    if not status.ready or status.unlisted_on:  # The shard is unavailable, which is worse than all of these.
         return
     if status.is_unwritable:
         yield Kind.SHARDS_UNWRITABLE

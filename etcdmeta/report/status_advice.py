@@ -50,9 +50,12 @@ def advise_on_status(facts: Facts, troubles: Sequence[Trouble], max_nodes: int) 
     """The steps for the shards, and then those for the other troubles. A cluster without any may get a hint."""
     snapshot, statuses, now = facts.snapshot, facts.statuses, facts.now
     counted = [trouble for trouble in troubles if trouble.counts]
-    advice = advise_on_hold(snapshot)  # A repair waits for the release.
+    of_hold, of_shards = advise_on_hold(snapshot), []
     if statuses or not counted:
-        advice += advise_on_shards(snapshot, statuses, now, filtered=facts.filtered, max_nodes=max_nodes)
+        of_shards = advise_on_shards(snapshot, statuses, now, filtered=facts.filtered, max_nodes=max_nodes)
+    # A repair waits for the release, but a shard that cannot be read does not.
+    is_unreadable = any(status.health is Health.UNAVAILABLE for status, _ in statuses.kinds())
+    advice = of_shards + of_hold if is_unreadable else of_hold + of_shards
     owners = (owner for status, _ in statuses.kinds() if status.health is not Health.OK for owner in status.owners)
     named = {owner.node_id for owner in owners if owner.impairment or not owner.is_up}
     named.update(node_id for status, _ in statuses.kinds() for node_id in list_absent_holders(status))
@@ -104,7 +107,7 @@ def advise_on_shards(
     advice += advise_on_missing_space(snapshot, samples, max_nodes)
     advice += _cancel_first_stalled_copy(snapshot, samples)
     advice += _advise_on_first_lack_of_nodes(unhealthy)
-    advice += advise_on_pulls(samples, max_nodes)
+    advice += advise_on_pulls(snapshot, samples, max_nodes)
     advice += advise_on_catching_up(snapshot, unhealthy, max_nodes)
     advice += _choose_next_screen(snapshot, samples, now) or advise_on_misplaced(snapshot, statuses, now)
     is_any_absent = bool(down) or any(map(list_unreachable_owners, samples))

@@ -8,7 +8,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
-from etcdmeta.model.doubts import find_doubt_after_loss
+from etcdmeta.model.doubts import find_doubt_after_loss, list_awaited_nodes
 from etcdmeta.model.health import OwnerDetails, ShardStatus, ShardStatusBuilder
 from etcdmeta.model.moves import describe_down
 from etcdmeta.model.names import name_nodes, pluralize
@@ -21,6 +21,7 @@ from etcdmeta.report.etcd_alarms import find_alarm_troubles
 from etcdmeta.report.holders import list_shards_with_holders
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.printed_commands import add_connection_flags
+from etcdmeta.report.restore_troubles import find_restore_troubles
 from etcdmeta.report.stop_reports import Reporters, find_cut_off_reporters, find_reports_against_stop
 from etcdmeta.report.trouble_kinds import TroubleKind
 
@@ -119,8 +120,9 @@ def check_stop(
         return owned.where(lambda s: _count_lasting_copies(_others(s, uncounted)) < (min_copies or s.min_copies))
 
     at_risk = find_short(node_ids)
-    reasons = [*_find_doubts(snapshot, alarms), *_describe_risks(at_risk, node_ids, reports)]
-    reasons += _describe_running_pulls(snapshot, node_ids)
+    reasons = list(_find_doubts(snapshot, alarms))
+    if not list_awaited_nodes(snapshot):  # Otherwise that is the cause for every shard.
+        reasons += [*_describe_risks(at_risk, node_ids, reports), *_describe_running_pulls(snapshot, node_ids)]
     if owned and (cut_off := find_cut_off_reporters(snapshot, reports)):
         reasons.append(
             f"{name_nodes(cut_off)} cannot reach many nodes, so any copy may be affected; see `etcdmeta health`"
@@ -137,6 +139,8 @@ def check_stop(
     unavailable = evaluate_statuses(snapshot, builder).of_kind(lambda status: not status.ready)
     if elsewhere := unavailable.where(lambda s: len(_others(s, node_ids)) == len(s.owners)):
         warnings.append(f"already unavailable: {pluralize(len(elsewhere), 'other shard')}; see `etcdmeta shard status`")
+    unlisted = (each for each in find_restore_troubles(snapshot, now) if each.kind is TroubleKind.UNLISTED_FILES)
+    warnings += [f"{trouble.words}; see `etcdmeta cluster files`" for trouble in unlisted]
     needed = [status.min_copies for status, _ in (at_risk or owned).kinds()] or [1]
     return StopCheck(
         ok=not (reasons or at_risk),
@@ -159,9 +163,11 @@ def describe_absence(snapshot: Snapshot, node_id: int, now: int) -> str:
     if capabilities.impairment:
         return f"n{node_id}: {capabilities.impairment.summary}"
     owned = evaluate_node_shards(snapshot, node_id, now)
+    if owned and (awaited := list_awaited_nodes(snapshot)):
+        return f"n{node_id} is in doubt until the files of {name_nodes(awaited)} are reported"
     if behind := owned.where(lambda status: any(o.node_id == node_id and o.catching_up for o in status.owners)):
         return f"n{node_id} is catching up at {pluralize(len(behind), 'shard')}"
-    pulling = owned.where(lambda status: any(o.node_id == node_id and o.pulls_from for o in status.owners))
+    pulling = owned.where(lambda status: any(o.node_id == node_id and o.refuses_reads for o in status.owners))
     return f"n{node_id} is in doubt, and must pull {pluralize(len(pulling), 'shard')}" if pulling else ""
 
 
@@ -189,8 +195,10 @@ def _count_lasting_copies(owners: Collection[OwnerDetails]) -> int:
 def _find_doubts(snapshot: Snapshot, alarms: Collection[str]) -> Iterator[str]:
     for trouble in find_alarm_troubles(alarms):
         yield f"{trouble.words}, so a node that stops cannot come back; see `etcdmeta health`"
-    if snapshot.has_unaccepted_restore or snapshot.is_held:
-        yield "after a restore, copies may lack points until the cluster is released; see `etcdmeta health`"
+    if awaited := list_awaited_nodes(snapshot):
+        yield f"{TroubleKind.FILES_UNREPORTED.wording.format(name_nodes(awaited))}; see `etcdmeta health`"
+    elif snapshot.has_unaccepted_restore or snapshot.is_held:
+        yield "the steps after a restore are not finished until the cluster is released; see `etcdmeta health`"
     if snapshot.unreadable:
         yield f"{pluralize(len(snapshot.unreadable), 'record')} cannot be decoded; see `etcdmeta shard status`"
 
@@ -204,7 +212,7 @@ def _describe_running_pulls(snapshot: Snapshot, node_ids: Collection[int]) -> It
             needed[shard.id] = holders
     if needed:
         yield (
-            f"{pluralize(len(needed), 'shard')}: after a loss, an owner must still pull from "
+            f"{pluralize(len(needed), 'shard')}: after a loss or a restore, an owner must still pull from "
             f"{name_nodes(set[int]().union(*needed.values()))}; see `etcdmeta shard explain {min(needed)}`"
         )
 
@@ -259,8 +267,8 @@ def _describe_partner(owner: OwnerDetails, reports: Reporters) -> str:
         return f"{name_nodes(reports[owner.node_id])} cannot reach n{owner.node_id}"
     if owner.impairment:
         return f"{owner.impairment_summary} on n{owner.node_id}"
-    if owner.is_in_doubt:
-        return f"n{owner.node_id} is in doubt until it has pulled from {name_nodes(owner.pulls_from or owner.awaits)}"
+    if holders := owner.pulls_from or owner.awaits:
+        return f"n{owner.node_id} is in doubt until it has pulled from {name_nodes(holders)}"
     return "" if owner.condition == OwnerStatus.ACTIVE else f"n{owner.node_id} is {owner.condition}"
 
 

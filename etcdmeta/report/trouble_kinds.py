@@ -56,7 +56,9 @@ class TroubleKind(Enum):
     CERTIFICATE_EXPIRES = _WARNING, "certificate expires: {}"
     OTHER_ETCD = _WARNING, "{}"
     OLD_RELEASE = _WARNING, "too old for this cluster: {}", _ALWAYS
-    HELD = _WARNING, "held after a restore: owners may lack points; plans, repair and retention wait", _ALWAYS
+    FILES_UNREPORTED = _CRITICAL, "all reads fail after a restore, until the files of {} are reported", _BLOCKS
+    UNLISTED_FILES = _CRITICAL, "reads fail where the restored metadata lacks shards: {}", _ALWAYS
+    HELD = _WARNING, "held after a restore: plans, repair and retention wait", _ALWAYS
     SHARDS_UNAVAILABLE = _CRITICAL, "{} unavailable", _ALWAYS
     SHARDS_UNWRITABLE = _CRITICAL, "{} can be read but not written"
     NODE_PROBLEM = _WARNING, "{}"  # `ReportedProblem.describe`

@@ -38,6 +38,7 @@ from etcdmeta.report.impairment_advice import advise_on_impaired_nodes
 from etcdmeta.report.node_advice import advise_on_down_nodes, advise_on_flapping, rank_down_nodes
 from etcdmeta.report.node_problems import find_reported_problems, select_shown
 from etcdmeta.report.plan_troubles import PlanTrouble
+from etcdmeta.report.restore_troubles import find_restore_troubles
 from etcdmeta.report.shard_checks import count_verification_problems
 from etcdmeta.report.shard_troubles import find_shard_troubles
 from etcdmeta.report.storage_problems import find_storage_troubles
@@ -63,6 +64,7 @@ def find_troubles(facts: Facts) -> Iterator[Trouble]:
     yield from find_shard_troubles(snapshot, facts.statuses, now)
     yield from _find_down_nodes(facts, nodes)
     yield from _find_node_problems(facts)
+    yield from find_restore_troubles(snapshot, now, facts.database_ids)
     if snapshot.is_held:
         yield Trouble.of(Kind.HELD, steps=partial(advise_on_hold, snapshot))
     if unreadable := len(snapshot.unreadable):  # Any shard may be missing.

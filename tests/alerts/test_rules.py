@@ -233,6 +233,8 @@ CASES = {
         ["problem reason=CLUSTER_RESTORED: 1", "problem reason=CLUSTER_DESTROYED: 1"],
         ["problem reason=UNAVAILABLE: 1"],
     ),
+    "FilesUnreported": (2, [f"{TROUBLE}=files-unreported: 1"], [f"{TROUBLE}=files-unreported: 1 stale"]),
+    "UnlistedFiles": (2, [f"{TROUBLE}=unlisted-files: 1"], [f"{TROUBLE}=unlisted-files: 1 stale"]),
     "ClusterHeld": lasting("held", 15),
     "FilesKept": lasting("kept_files", 60),
     "ReadOnly": lasting("read_only", 30),

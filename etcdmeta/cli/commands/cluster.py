@@ -21,6 +21,7 @@ from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.codec import SCHEMA_VERSION
 from etcdmeta.records.keys import Keyspace
+from etcdmeta.report.hold_notices import describe_next_steps
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.listing import Column, Listing
 from etcdmeta.report.nodes import NodeItem, make_node_listing
@@ -95,6 +96,8 @@ def accept_restore(
     command, skipped_ids = prepare(timeout=session.remaining_seconds())  # the counters may have changed meanwhile
     execute(session, command, show=partial(make_listing, session))
     session.note(describe_id_margin(skipped_ids))
+    if not session.dry_run:
+        session.note(describe_next_steps(session.store().latest()))
 
 
 @subcommand(app, "read-only", YES, DRY_RUN)

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from etcdmeta.admin.hold import incomplete_merge, prepare_file_release, prepare_release
+from etcdmeta.admin.hold import describe_merge_problem, incomplete_merge, prepare_file_release, prepare_release
 from etcdmeta.admin.leftovers import prepare_file_deletion
 from etcdmeta.cli.commands.cluster import app, make_listing
 from etcdmeta.cli.display.next_steps import next_lines
@@ -26,9 +26,10 @@ from etcdmeta.copies.merging import PATIENCE_SECONDS, merge_copies, require_merg
 from etcdmeta.model.files_after_restore_rules import was_restored
 from etcdmeta.model.merge_status import merge_status
 from etcdmeta.model.names import pluralize
+from etcdmeta.model.restore_doubts import list_unlisted_ranges
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.hold_notices import advise_on_hold
-from etcdmeta.report.kept_files import make_files_listing
+from etcdmeta.report.kept_files import RANGE_COLUMNS, advise_on_unlisted_files, make_files_listing
 from etcdmeta.report.leftover_files import (
     LEFTOVER_COLUMNS,
     PROBLEM_COLUMN,
@@ -38,6 +39,7 @@ from etcdmeta.report.leftover_files import (
 )
 from etcdmeta.report.leftover_notices import describe_released_files
 from etcdmeta.report.parse import parse_id
+from etcdmeta.report.restore_troubles import advise_on_awaited_nodes, find_restore_troubles
 from etcdmeta.store import MetaStore
 
 OnlyShards = Annotated[
@@ -54,7 +56,8 @@ OnlyShards = Annotated[
     "removed its record. Nodes without Copying list no leftover files.\n\n"
     "After a restore, KEPT: shards of which the node has files, although it does not serve them. UNLISTED: those "
     "that the restored metadata does not have. UNMERGED: those whose owners may lack points of these files. ?: the "
-    "node has not reported, because its database does not run.",
+    "node has not reported, because its database does not run. A second table has the ranges of time in which reads "
+    "fail because of unlisted files.",
 )
 def files(session: CliSession) -> None:
     """List leftover files, and those kept after a restore."""
@@ -65,6 +68,9 @@ def files(session: CliSession) -> None:
         output.print_listing(listing, info)
     elif was_restored(snapshot):
         output.print_listing(listing, info)
+        if ranges := list_unlisted_ranges(snapshot):
+            output.print_lines([""])
+            output.print_table(RANGE_COLUMNS, ranges)
         output.print_lines([""] if rows else [])
     if output.is_table and (rows or not was_restored(snapshot)):
         sizes = [SIZE_COLUMN] if snapshot.tables.sizes else []
@@ -72,7 +78,8 @@ def files(session: CliSession) -> None:
         output.print_table([*LEFTOVER_COLUMNS, *sizes, *problems], rows)
     if output.is_table and not rows:
         session.note("no node lists leftover files")
-    advice = advise_on_hold(snapshot)
+    advice = advise_on_unlisted_files(snapshot)
+    advice += advise_on_hold(snapshot) or advise_on_awaited_nodes(snapshot, time.time_ns())
     if not advice and any(item.kept for item in listing.items):
         advice = [Advice("etcdmeta cluster release-files", "if you do not need them")]
     advice += advise_on_leftovers(snapshot, rows, time.time_ns())
@@ -127,23 +134,22 @@ def _list_plannable(store: MetaStore, commands: Sequence[Command]) -> Sequence[C
     app,
     "merge",
     DRY_RUN,
-    epilog="Only for databases that use the gate. It only adds points, and can be interrupted and repeated. A cluster "
-    "that was released is held again. Exit code 8: some nodes did not answer, or could not merge.",
+    epilog="The nodes merge their copies by themselves, if they use the gate. This command changes nothing. It gives "
+    "up after --patience without progress, or after 120 times as long while a live node pulls. Exit code 8: the merge "
+    "is incomplete; the output says what each node needs.",
 )
 def merge(
     session: CliSession,
     patience: Patience = f"{PATIENCE_SECONDS:g}s",
 ) -> None:
-    """After a restore, give owners the points of all copies."""
+    """After a restore, wait until the owners have all points."""
     seconds = parse_patience(patience)
     snapshot, info = session.read_snapshot()
     require_mergeable(snapshot)
-    if not snapshot.is_held:
-        session.note("a merge holds the cluster again, until `etcdmeta cluster release`", level="warning")
     if session.dry_run:
         status = merge_status(snapshot)
     else:
-        with session.show_progress("merging") as meter:
+        with session.show_progress("waiting for the merge") as meter:
             meter.unit = "copies"
             status = merge_copies(
                 session.store(),
@@ -159,10 +165,15 @@ def merge(
         summary = {"merged": status.done, "copies": status.total, "complete": status.is_complete, "problems": problems}
         output.print_listing(replace(listing, summary={**listing.summary, **summary}), info)
     elif session.dry_run:
-        output.print_message(f"would merge {pluralize(status.total - status.done, 'copy', 'copies')}")
+        output.print_message(f"would wait for {pluralize(status.total - status.done, 'copy', 'copies')}")
+        for node_id in status.problems:
+            session.note(describe_merge_problem(status, node_id), level="warning")
     elif status.is_complete:
         output.print_message(done)
-        session.note("Next: `etcdmeta cluster release`")
+        if snapshot.is_held:
+            session.note("Next: `etcdmeta cluster release`")
+    for trouble in find_restore_troubles(snapshot, time.time_ns()):
+        session.note(f"{trouble.words}; see `etcdmeta cluster files`", level="warning")
     if not status.is_complete and not session.dry_run:
         raise PartlyDone(done, incomplete_merge(status))
 
@@ -187,9 +198,11 @@ def release_files(
     """Give up the files that nodes keep after a restore."""
     timeout = session.remaining_seconds()
     change = prepare_file_release(session.store(), *(nodes or ()), shards=shard or None, timeout=timeout)
+    for warning in change.warnings:
+        session.note(warning, level="warning")
     if not change.commands:
         session.note("no node has reported such files; nothing changed")
-    elif session.dry_run:
+    elif session.dry_run or session.flags.get("yes"):
         session.note(change.question)
     execute(session, *change.commands, show=make_files_listing, question=change.question)
     released = {each.node_id: each.shard_ids for each in change.commands if isinstance(each, ReleaseFiles)}

@@ -26,6 +26,7 @@ from etcdmeta.cli.runtime.watching import Watch
 from etcdmeta.commands.node import AddNode, LabelNode, SetNodeWeight, format_weight
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.cluster_size import ClusterSize
+from etcdmeta.model.doubts import list_awaited_nodes
 from etcdmeta.model.health import shown_reason
 from etcdmeta.model.labels import find_label_warnings, parse_label_changes, parse_labels, show_label
 from etcdmeta.model.names import format_policy, pluralize
@@ -37,7 +38,7 @@ from etcdmeta.model.times import format_time
 from etcdmeta.report.advice import CHECK_ETCD, Advice, without_repeats
 from etcdmeta.report.disk_advice import advise_on_disks, find_reliefs_of
 from etcdmeta.report.impairment_advice import advise_on_unreachable_node
-from etcdmeta.report.node_advice import advise_on_lost_node
+from etcdmeta.report.node_advice import advise_on_awaited_node, advise_on_lost_node
 from etcdmeta.report.node_problems import find_problems_of_node
 from etcdmeta.report.nodes import (
     NodeItem,
@@ -51,6 +52,7 @@ from etcdmeta.report.nodes import (
     make_node_listing,
     or_unknown,
 )
+from etcdmeta.report.restore_troubles import advise_on_awaited_nodes
 from etcdmeta.report.shard_overview import OWNER_SYMBOLS
 from etcdmeta.report.silent_nodes import find_all_silent_nodes
 from etcdmeta.report.size_text import describe_total
@@ -113,6 +115,10 @@ def show(
 
     def advise(item: NodeItem) -> list[Advice]:
         advice = [*advise_on_unreachable_node(snapshot, snapshot.node(item.id), now)]
+        if item.id in list_awaited_nodes(snapshot):
+            advice += advise_on_awaited_node(snapshot, item.id, now)
+        elif item.owners:
+            advice += advise_on_awaited_nodes(snapshot, now)
         advice += advise_on_disks(snapshot, [item.id], reliefs, now)
         is_unreachable = snapshot.capabilities(item.id).is_unreachable
         for reported in find_problems_of_node(snapshot, item.id):
@@ -283,6 +289,8 @@ def _format_unusual_facts(snapshot: Snapshot, item: NodeItem) -> list[tuple[str,
         fields.append(("Database", f"down: {item.database_problem}"))
     elif liveness and liveness.database_unchecked:
         fields.append(("Database", "unknown: the agent has no --database-check"))
+    if item.id in list_awaited_nodes(snapshot):
+        fields.append(("Files", "not reported since the restore"))
     if liveness and liveness.insecure:
         fields.append(("TLS", "waived: the agent runs with --insecure"))
     for problem in item.storage_problems or ():

@@ -23,6 +23,7 @@ from etcdmeta.model.epochs import describe_id_margin
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.other_etcd import MOVE_STEPS
 from etcdmeta.model.times import format_time
+from etcdmeta.report.hold_notices import describe_next_steps
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.listing import Listing
 
@@ -100,7 +101,7 @@ def finish_restore(session: CliSession, agents: AskedAgents, generation: int) ->
     if agents.elsewhere:
         session.note(f"the nodes still use the old etcd; restart them with the new endpoints: see {MOVE_STEPS}")
     else:
-        session.note("plans, repair and retention wait until you release the cluster: see `etcdmeta help recovery`")
+        session.note(describe_next_steps(session.store().read_consistent()))
 
 
 def _restore(session: CliSession, file: str, *, keep_expired: bool, id_margin: int | None) -> None:

@@ -142,7 +142,7 @@ class Node(_message.Message):
     def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: _Optional[bool] = ..., joined_at: _Optional[int] = ..., down_since: _Optional[int] = ..., uses_gate: _Optional[bool] = ..., agent_labels: _Optional[_Mapping[str, str]] = ..., copies_failed_at: _Optional[int] = ..., maintenance_until: _Optional[int] = ..., maintenance_reason: _Optional[str] = ..., weight: _Optional[float] = ..., agent_weight: _Optional[float] = ..., runs_no_queries: _Optional[bool] = ...) -> None: ...
 
 class FileReport(_message.Message):
-    __slots__ = ("epoch", "shards", "kept", "released", "is_final", "merge", "merged_shards", "merged_sources", "failed_shards", "failed_sources", "failure", "packed", "is_checked", "unlisted")
+    __slots__ = ("epoch", "shards", "kept", "released", "is_final", "merge", "merged_shards", "merged_sources", "failed_shards", "failed_sources", "failure", "packed", "is_checked", "unlisted", "unnoted")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     KEPT_FIELD_NUMBER: _ClassVar[int]
@@ -157,6 +157,7 @@ class FileReport(_message.Message):
     PACKED_FIELD_NUMBER: _ClassVar[int]
     IS_CHECKED_FIELD_NUMBER: _ClassVar[int]
     UNLISTED_FIELD_NUMBER: _ClassVar[int]
+    UNNOTED_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     shards: _containers.RepeatedScalarFieldContainer[int]
     kept: _containers.RepeatedScalarFieldContainer[int]
@@ -171,7 +172,8 @@ class FileReport(_message.Message):
     packed: bytes
     is_checked: bool
     unlisted: _containers.RepeatedCompositeFieldContainer[UnlistedRange]
-    def __init__(self, epoch: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., kept: _Optional[_Iterable[int]] = ..., released: _Optional[_Iterable[int]] = ..., is_final: _Optional[bool] = ..., merge: _Optional[str] = ..., merged_shards: _Optional[_Iterable[int]] = ..., merged_sources: _Optional[_Iterable[int]] = ..., failed_shards: _Optional[_Iterable[int]] = ..., failed_sources: _Optional[_Iterable[int]] = ..., failure: _Optional[str] = ..., packed: _Optional[bytes] = ..., is_checked: _Optional[bool] = ..., unlisted: _Optional[_Iterable[_Union[UnlistedRange, _Mapping]]] = ...) -> None: ...
+    unnoted: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, epoch: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., kept: _Optional[_Iterable[int]] = ..., released: _Optional[_Iterable[int]] = ..., is_final: _Optional[bool] = ..., merge: _Optional[str] = ..., merged_shards: _Optional[_Iterable[int]] = ..., merged_sources: _Optional[_Iterable[int]] = ..., failed_shards: _Optional[_Iterable[int]] = ..., failed_sources: _Optional[_Iterable[int]] = ..., failure: _Optional[str] = ..., packed: _Optional[bytes] = ..., is_checked: _Optional[bool] = ..., unlisted: _Optional[_Iterable[_Union[UnlistedRange, _Mapping]]] = ..., unnoted: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class UnlistedRange(_message.Message):
     __slots__ = ("policy_id", "database", "policy", "start", "end", "shards")
@@ -190,20 +192,22 @@ class UnlistedRange(_message.Message):
     def __init__(self, policy_id: _Optional[int] = ..., database: _Optional[bytes] = ..., policy: _Optional[bytes] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PackedLists(_message.Message):
-    __slots__ = ("ids", "steps", "epoch", "shards", "kept", "released")
+    __slots__ = ("ids", "steps", "epoch", "shards", "kept", "released", "unnoted")
     IDS_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     KEPT_FIELD_NUMBER: _ClassVar[int]
     RELEASED_FIELD_NUMBER: _ClassVar[int]
+    UNNOTED_FIELD_NUMBER: _ClassVar[int]
     ids: _containers.RepeatedScalarFieldContainer[int]
     steps: _containers.RepeatedCompositeFieldContainer[PackedSteps]
     epoch: int
     shards: _containers.RepeatedScalarFieldContainer[int]
     kept: _containers.RepeatedScalarFieldContainer[int]
     released: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, ids: _Optional[_Iterable[int]] = ..., steps: _Optional[_Iterable[_Union[PackedSteps, _Mapping]]] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., kept: _Optional[_Iterable[int]] = ..., released: _Optional[_Iterable[int]] = ...) -> None: ...
+    unnoted: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, ids: _Optional[_Iterable[int]] = ..., steps: _Optional[_Iterable[_Union[PackedSteps, _Mapping]]] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., kept: _Optional[_Iterable[int]] = ..., released: _Optional[_Iterable[int]] = ..., unnoted: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PackedSteps(_message.Message):
     __slots__ = ("source", "merged", "failed")
