@@ -17,7 +17,7 @@ from etcdmeta.errors import EtcdMetaError, Refused, StoreClosed, Unavailable
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.epochs import MAX_ID_MARGIN
 from etcdmeta.model.files_after_restore_record import FileReport
-from etcdmeta.model.files_after_restore_rules import next_report, was_restored
+from etcdmeta.model.files_after_restore_rules import find_merged_earlier, next_report, was_restored
 from etcdmeta.model.leftover_files_rules import Origin, find_leftovers, find_places
 from etcdmeta.model.report_schedule import ReportSchedule
 from etcdmeta.model.shard_notes import Member
@@ -194,12 +194,15 @@ class FileInventory:
 def _list_unexplained(snapshot: Snapshot, report: FileReport, stored: FileReport | None) -> set[int]:
     """The shards whose files may have points that the owners lack, if the node has no note of them.
 
-    A node of 0.7.0 may have made its final report long ago. Since then, only its kept files were left alone.
+    A node of 0.7.0 may have made its final report long ago. Since then, only its kept files were left alone, and the
+    owners may have merged them.
     """
     start = snapshot.cluster.epoch_start if snapshot.cluster else None
     if start is not None and start.is_move:
         return set()
-    return {*report.kept, *(() if stored is not None and stored.is_final else report.shards)} - set(report.released)
+    if stored is not None and stored.is_final:
+        return set(report.kept) - find_merged_earlier(snapshot, report)
+    return {*report.kept, *report.shards} - set(report.released)
 
 
 def is_restore_news(change: Change, node_id: int) -> bool:

@@ -6,6 +6,7 @@ an owner says nothing about its files from before the restore. Each node lists t
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -145,6 +146,30 @@ class MergeStatus:
     @property
     def is_complete(self) -> bool:
         return self.done == self.total and not self.problems and not self.awaited
+
+
+def find_merged_earlier(snapshot: Snapshot, report: FileReport) -> set[int]:
+    """The kept shards of a report whose points nodes of 0.7.0 have merged into all owners.
+
+    The points have moved with their shard since. So it counts who has served it then, and who has not copied it since.
+    """
+    start = snapshot.cluster.epoch_start if snapshot.cluster else None
+    reports = [each for each in map(snapshot.file_report, snapshot.tables.file_reports) if each is not None]
+    merged_by, served_by = defaultdict[int, set[int]](set), defaultdict[int, set[int]](set)
+    for each in reports:
+        for shard_id, source in zip(each.merged_shards, each.merged_sources, strict=False):
+            if source == report.node_id:
+                merged_by[shard_id].add(each.node_id)
+        for shard_id in set(each.shards).difference(each.kept, each.released):
+            served_by[shard_id].add(each.node_id)
+
+    def is_merged(shard_id: int) -> bool:
+        if start is None or (shard := snapshot.find_shard(shard_id)) is None:
+            return False
+        uncopied = {o.node_id for o in shard.serving_owners() if not (o.attempt and (o.since or 0) > start.began_at)}
+        return uncopied | served_by[shard_id] <= merged_by[shard_id]
+
+    return set(filter(is_merged, merged_by.keys() & report.kept))
 
 
 def unmerged_files(snapshot: Snapshot) -> dict[int, set[int]]:

@@ -381,6 +381,78 @@ def test_losses(previous, etcd_cluster_factory, tmp_path):
         wait_until(lambda: count_everywhere() == {2}, "both nodes answer with all points", SECONDS, max_pause=1)
 
 
+class RestoredSite(Site):
+    """Each database has one shard with one owner."""
+
+    def __init__(self, nodes, store, etcd):
+        super().__init__(nodes, store, (PATIENT_NODE,), {"endpoints": etcd.endpoints[0]})
+        self._etcd = etcd
+
+    def start(self, node, release):
+        super().start(node, release)
+        node.wait_until_ready()
+
+    def find_shard(self, database):
+        (shard,) = self.store.read_consistent().policy(database, "").group_at(1).shards
+        return shard
+
+    def write(self, node, database, number):
+        ask_node(node.host, f"/read?db={database}", timeout=SECONDS)  # for a current map
+        assert ask_node(node.host, f"/write?db={database}", f"air n={number}i {number}", timeout=SECONDS).is_success
+
+    def create(self, database, owner):
+        """It has the first point."""
+        self.store.create_database(database, replicas=1, shards_per_group=1)
+        self.store.create_shard_group(database, "", 1)
+        self.move(database, owner)
+        self.write(owner, database, 1)
+
+    def move(self, database, target):
+        shard = self.find_shard(database)
+        if (source := shard.owners[0].node_id) != target.id:
+            self.store.begin_copy(shard.id, source, target.id)
+            self.store.wait_for(lambda snapshot: snapshot.shard(shard.id).owner(target.id).serves, SECONDS)
+            self.store.remove_owner(shard.id, source)
+
+    def restore(self, release):
+        """All nodes stop before."""
+        for node in self.nodes:
+            node.stop()
+        self._etcd.etcdctl("del", "--prefix", "/etcdmeta/")
+        self.run(release, "restore backup --yes")
+        self.store.wait_for(lambda snapshot: snapshot.is_held, SECONDS)
+
+    def count(self, node, database):
+        """The points of a read. None if it fails."""
+        answer = ask_node(node.host, f"/read?db={database}", timeout=SECONDS)
+        return answer.text.count("air n=") if answer.is_success else None
+
+
+def test_restore(previous, etcd_cluster_factory, tmp_path):
+    """After the backup, two shards have changed places, and each has got a second point."""
+    etcd = etcd_cluster_factory(1)
+    with reference_nodes(2, tmp_path) as nodes, MetaStore.open(etcd.endpoints, timeout=SECONDS) as store:
+        site = RestoredSite(nodes, store, etcd)
+        old, new = nodes
+        site.start(old, previous)
+        site.start(new, TODAY)
+        for database, owner in (("quiet", new), ("old_holder", new), ("old_owner", old)):
+            site.create(database, owner)
+        admin.backup(store, tmp_path / "backup")
+        for database, target in (("old_holder", old), ("old_owner", new)):
+            site.move(database, target)
+            site.write(target, database, 2)
+        site.restore(TODAY)
+
+        site.start(new, TODAY)
+        assert first_answer(partial(site.count, new, "quiet")) == 1
+        site.start(old, previous)
+        assert first_answer(partial(site.count, new, "old_holder")) == 2
+        assert site.count(new, "old_owner") is None
+        site.start(old, TODAY)
+        assert first_answer(partial(site.count, new, "old_owner")) == 2
+
+
 def install_as_in_the_guide(machine, release):
     """With the commands of that release's production.md."""
     blocks = [block.text for block in read_blocks(release.source / "etcdmeta" / "docs" / "production.md")]
