@@ -11,6 +11,7 @@ Hypothesis. `scripts/soak tests` passes it, and CI does not.
 """
 
 import itertools
+import math
 import multiprocessing.process
 import os
 import subprocess
@@ -55,9 +56,13 @@ _LEFT_OUT = "starts a process or an agent"
 _is_left_out = False
 
 
-def examples(number):
-    """Returns ``max_examples`` for a Hypothesis test that has this number of examples with ``--soak``."""
-    return max(1, number * settings.default.max_examples // 100)
+def examples(number, *, in_ci=math.inf):
+    """Returns ``max_examples`` for a Hypothesis test that has this number of examples with ``--soak``.
+
+    ``in_ci``: the most examples without that option.
+    """
+    percent = settings.default.max_examples
+    return number if percent == 100 else max(1, min(in_ci, number * percent // 100))
 
 
 def soak(*values, **options):

@@ -90,7 +90,7 @@ def test_clients_get_what_the_table_says(site):
     site.check(site.list_clients())
 
 
-@on_setups(WITHOUT_RULES, soak=())
+@on_setups(long=(WITHOUT_RULES,), soak=())
 def test_without_rules_only_a_members_certificate_has_rights(site):
     site.check([VISITOR, NODE_BY_HOST, FALSE_NODE], ports=(GRPC, NODE))
 

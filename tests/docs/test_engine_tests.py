@@ -32,6 +32,7 @@ def without_time(output):
     return re.sub(r" in [\d.]+s.*", "", output).split()
 
 
+@pytest.mark.long
 def test_the_log_store_passes(tmp_path):
     output = run_page(tmp_path, ENGINE)
     assert without_time(output) == without_time(SUCCESS), output

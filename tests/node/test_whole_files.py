@@ -183,6 +183,7 @@ def test_a_move_and_its_hand_over_decode_nothing(start):
     assert scene.values(scene.target) == expected
 
 
+@pytest.mark.long
 def test_a_stalled_copy_shows_its_bytes_and_holds_up_no_change_of_the_source(start):
     scene = start(progress=0.4)
     with holding(LocalFiles, "continue_export", after_calls=2) as wait_for_hold:
@@ -325,6 +326,7 @@ class Declaring(Overriding):
         return super().scan(*arguments)
 
 
+@pytest.mark.long
 def test_a_subclass_that_declares_its_files_sends_them_whole(start):
     scene = start(storage=Declaring, target_storage=Declaring)
     with noting_decoded_hours() as hours:
@@ -425,6 +427,7 @@ def start_with_other_files(start):
     return scene
 
 
+@pytest.mark.long
 def test_a_verification_decodes_only_what_has_changed_or_differs(start):
     scene = start_with_other_files(start)
     with noting_decoded_hours() as hours:
@@ -459,6 +462,7 @@ def test_the_notes_of_digests_outlast_a_restart(start):
     assert hours == set()
 
 
+@pytest.mark.long
 def test_a_verification_finds_a_changed_byte_and_the_healing_decodes_only_its_file(start):
     scene = start_with_other_files(start)
     scene.verify()

@@ -18,9 +18,9 @@ from etcdmeta.placement import (
     plan_replication,
 )
 from tests.placement.random_clusters import NOW, RandomCluster
-from tests.sizes import examples
+from tests.sizes import examples, soak
 
-SEEDS = range(examples(1000))
+SEEDS = range(examples(1000, in_ci=50))
 
 
 def find_free_matching_nodes(cluster, shard):
@@ -160,7 +160,7 @@ KNOWN_MOVES = {
 """The digests are from planners that know no selectors. Only a deliberate change of a planner may change one."""
 
 
-@pytest.mark.parametrize("selector", [{}, {"all": "yes"}], ids=["no selector", "all nodes match"])
+@pytest.mark.parametrize("selector", [soak({}), {"all": "yes"}], ids=["no selector", "all nodes match"])
 @pytest.mark.parametrize("planner", KNOWN_MOVES)
 def test_without_unmatched_nodes_each_planner_keeps_its_moves(planner, selector):
     plan, digest = KNOWN_MOVES[planner]

@@ -164,6 +164,7 @@ def test_the_manuals_queries_read_blocks(storage):
     assert sorted(polars.read_parquet(pattern).select(COLUMNS).rows()) == expected
 
 
+@pytest.mark.long
 def test_scans_at_the_same_time_decode_a_block_twice_each_and_write_no_file(storage, monkeypatch):
     monkeypatch.setattr(slicing, "_KEPT_FILES", 2000)  # The headers of such tiny slices are larger than their rows.
     monkeypatch.setattr(slicing, "_IDLE_SECONDS", math.inf)
@@ -275,6 +276,7 @@ def pause_a_scan(storage):
     return turns
 
 
+@pytest.mark.long
 def test_no_turn_of_several_scans_decodes_a_whole_block(stepping, monkeypatch):
     monkeypatch.setattr(slicing, "_KEPT_FILES", 2000)
     starts = [(0, EVERYTHING), (70, EVERYTHING), (90, EVERYTHING), (100, Selection("cpu"))]
@@ -346,6 +348,7 @@ def test_two_scans_of_a_damaged_block_get_to_the_error(stepping, monkeypatch, po
         list(zip(take_turns(stepping), take_turns(stepping, key_before(1)), strict=False))
 
 
+@pytest.mark.long
 def test_a_late_write_before_each_turn_makes_no_turn_decode_a_whole_block(stepping, monkeypatch):
     monkeypatch.setattr(slicing, "_KEPT_FILES", 2000)
     monkeypatch.setattr(slicing, "_IDLE_SECONDS", math.inf)
@@ -402,6 +405,7 @@ def test_the_plans_leave_few_blocks_and_rewrite_a_row_only_a_few_times(load):
     assert all(len(select_files(large, block.first_time, block.first_time)) <= 5 for block in large)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lag", [12, 40])
 def test_a_host_that_lags_stretches_no_block(tmp_path, monkeypatch, lag):
     monkeypatch.setattr(block_plans, "_FILES_PER_BLOCK", 4)
@@ -478,6 +482,7 @@ def test_an_erasure_covers_blocks_and_indexes_and_leaves_other_files(storage):
     assert_no_garbage(storage)
 
 
+@pytest.mark.long
 def test_erasing_a_range_of_time_rewrites_a_block_about_once(storage, monkeypatch):
     monkeypatch.setattr(erasing, "_COMPRESSED_FILES", 100)  # The headers of such tiny pages are larger than their keys.
     erased = [each for each in ROWS if each.time < 60]
@@ -551,6 +556,7 @@ def test_an_erasure_that_keeps_an_unfinished_block_deletes_the_other_temporary_f
     assert list(uncompacted.temporary_path(SHARD).rglob("*.parquet*"))
 
 
+@pytest.mark.long
 def test_an_erasure_without_keys_makes_no_scan_decode_a_block_again(storage):
     def count_decoded(between_pages):
         fresh = make_storage(storage.folder, FILE_BYTES)

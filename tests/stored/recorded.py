@@ -8,6 +8,8 @@ import time
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+import pytest
+
 from etcdmeta.cli.main import run
 from etcdmeta.cli.runtime.session import CliSession
 from etcdmeta.consensus.etcd import EtcdStrategy
@@ -28,6 +30,12 @@ RELEASES = sorted((path.name for path in FOLDER.iterdir()), key=lambda name: (fi
 def since(version):
     """Returns the releases from this version on."""
     return [release for release in RELEASES if find_version(release) >= find_version(version)]
+
+
+def older_ones_long(releases):
+    """Returns the releases as parameters. All but the newest have the size ``long``, each on one worker."""
+    *older, newest = releases
+    return [*(pytest.param(name, marks=[pytest.mark.long, pytest.mark.xdist_group(name)]) for name in older), newest]
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from etcdmeta.rpc.pb import agent_pb2
 from tests.backup.sample_cluster import read_store_records
 from tests.rigs.waiting import TIMEOUT, wait_until
 from tests.stored.files import copy_files, read_json
-from tests.stored.recorded import FOLDER, RELEASES, readdress_agent, run_command, since, start_etcd
+from tests.stored.recorded import FOLDER, RELEASES, older_ones_long, readdress_agent, run_command, since, start_etcd
 
 CONTENT = ("nodes", "databases", "users", "customRecords")
 OF_THE_MOMENT = r"^/(asOf|ageSeconds|revision|warnings)|/why$"
@@ -45,7 +45,7 @@ class Stored(NamedTuple):
         return self.run("export - -o table", cluster)
 
 
-@pytest.fixture(scope="module", params=RELEASES)
+@pytest.fixture(scope="module", params=older_ones_long(RELEASES))
 def stored(request, tmp_path_factory, etcd_binaries):
     """The tests of one release share its etcd. Each changes only a cluster that no other one uses."""
     folder = copy_files(FOLDER / request.param / "metadata", tmp_path_factory.mktemp("stored"))

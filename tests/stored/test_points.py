@@ -28,7 +28,7 @@ from etcdmeta.replication.gate_damage import KnownDamage
 from tests.rigs.times import patient_times
 from tests.rigs.waiting import TIMEOUT, wait_until
 from tests.stored.files import copy_files, read_json
-from tests.stored.recorded import FOLDER, readdress_agent, run_command, since, start_etcd
+from tests.stored.recorded import FOLDER, older_ones_long, readdress_agent, run_command, since, start_etcd
 from tests.stored.shard_files import WINDOWS, find_indexed_blocks
 
 GRACE = 22 * HOUR
@@ -137,7 +137,7 @@ class Upgraded:
         assert self.job_runs == []
 
 
-@pytest.mark.parametrize("release", since("0.2"))
+@pytest.mark.parametrize("release", older_ones_long(since("0.2")))
 def test_todays_nodes_continue(release, tmp_path, etcd_binaries, caplog):
     """The second node has missed a write. Since 0.3.0, the first was in the middle of a salvage."""
     caplog.set_level(logging.INFO, "etcdmeta.node")
