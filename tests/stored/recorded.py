@@ -49,6 +49,7 @@ def start_etcd(folder, binaries):
 def run_command(endpoint, home, line):
     """Returns the JSON that a command prints."""
     environ = {"HOME": str(home), "ETCDMETA_ENDPOINTS": endpoint, "ETCDMETA_OUTPUT": "json"}
+    environ["ETCDMETA_TIMEOUT"] = f"{TIMEOUT:g}s"  # `history` leaves out the generations that it cannot read in time
     output, errors = io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True), io.StringIO()
     assert run(CliSession(environ, io.StringIO(), output, errors), shlex.split(line)) == 0, errors.getvalue()
     return json.loads(output.buffer.getvalue())
