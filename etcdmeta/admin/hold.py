@@ -37,7 +37,9 @@ def merge(
     timeout: float | None = None,
     on_progress: Callable[[MergeStatus], None] = lambda _status: None,
 ) -> MergeStatus:
-    """After a restore, wait until the owners have pulled the points of all copies. This changes nothing.
+    """After a restore, wait until the owners have pulled the points of all copies.
+
+    It holds a released cluster again if a node gives its files only then.
 
     Raises `Refused` unless the databases use the gate; `NodeUnavailable` if a node needs an operator, or after
     ``patience`` seconds without progress (120 times as long while a live node pulls); and `WaitTimedOut`.

@@ -6,10 +6,11 @@ import math
 from collections.abc import Callable
 
 from etcdmeta import clock
+from etcdmeta.commands.hold import HoldCluster
 from etcdmeta.errors import Refused, WaitTimedOut
 from etcdmeta.model.epochs import unaccepted_restore
 from etcdmeta.model.files_after_restore_rules import MergeStatus
-from etcdmeta.model.merge_status import merge_status
+from etcdmeta.model.merge_status import merge_status, needs_hold
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.seconds import check_optional_seconds, check_seconds
 from etcdmeta.store import MetaStore
@@ -31,11 +32,13 @@ def merge_copies(
 
     Returns when no node can do any more; check ``is_complete``. ``report`` gets the progress. It gives up after
     ``patience`` seconds without progress, or after 120 times as long while a live node pulls without a failure.
+    It holds a released cluster again if a node gives its files only then.
 
     Raises `Refused`, `ClusterRestored`, and `WaitTimedOut` after ``timeout`` seconds; the nodes continue then.
     """
     check_optional_seconds(timeout)
     check_seconds(patience, "patience")
+    _hold_if_needed(store)
     advanced_at, seen = clock.monotonic(), (0, 0)
     deadline = math.inf if timeout is None else advanced_at + timeout
     while True:
@@ -55,6 +58,13 @@ def merge_copies(
                 remedy="the nodes continue; `etcdmeta cluster merge` waits for them again",
             )
         clock.sleep(max(_POLL_SECONDS, min(clock.monotonic() - now, deadline - now)))
+
+
+def _hold_if_needed(store: MetaStore) -> None:
+    snapshot = store.read_consistent()
+    epoch = require_mergeable(snapshot)
+    if needs_hold(snapshot):
+        store.execute(HoldCluster(epoch=epoch))
 
 
 def _count_reports(snapshot: Snapshot) -> int:

@@ -56,6 +56,14 @@ def list_awaited_nodes(snapshot: Snapshot) -> list[int]:
     return [node_id for node_id, has_gate in unreported.items() if has_gate and find_report(snapshot, node_id)]
 
 
+def pulls_after_restore(snapshot: Snapshot, node_id: int) -> bool:
+    """A database in another language does that even if it knows no doubt, because its agent sends the pulls."""
+    report, liveness = snapshot.file_report(node_id), snapshot.liveness(node_id)
+    if report is not None and report.is_checked:
+        return liveness is None or liveness.schema_version >= _FIRST_SCHEMA_VERSION
+    return find_report(snapshot, node_id) is not None
+
+
 def is_unreported(snapshot: Snapshot, node_id: int) -> bool:
     """Whether a restore may have lost changes, and the node has not reported its files since."""
     return node_id in snapshot.derive_from_file_reports(_list_unreported_nodes)

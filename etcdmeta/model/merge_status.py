@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from etcdmeta.model.doubts import Doubt, find_doubt_after_loss, find_report, list_awaited_nodes
+from etcdmeta.model.doubts import Doubt, find_doubt_after_loss, find_report, list_awaited_nodes, pulls_after_restore
 from etcdmeta.model.entities import Shard, ShardOwner
 from etcdmeta.model.files_after_restore_rules import MergeStatus
 from etcdmeta.model.snapshot import Snapshot
@@ -55,6 +55,22 @@ def is_merge_complete(snapshot: Snapshot) -> bool:
     if any(_judge_nodes(snapshot)):
         return False
     return all(_is_merged(snapshot, shard) for shard in _list_doubted_shards(snapshot))
+
+
+def needs_hold(snapshot: Snapshot) -> bool:
+    """Whether the cluster was released before the owners could pull from a live node whose gate knows no pulls."""
+    for shard in () if snapshot.is_held else _list_doubted_shards(snapshot):
+        doubts = filter(None, (find_doubt_after_loss(snapshot, shard, owner) for owner in shard.serving_owners()))
+        if any(_needs_hold(snapshot, shard, holder_id) for doubt in doubts for holder_id in doubt.absent):
+            return True
+    return False
+
+
+def _needs_hold(snapshot: Snapshot, shard: Shard, holder_id: int) -> bool:
+    node = snapshot.find_node(holder_id)
+    if snapshot.is_held or shard.restore_doubt is None or node is None or not node.uses_gate:
+        return False
+    return bool(snapshot.is_live(holder_id)) and find_report(snapshot, holder_id) is None
 
 
 def _is_merged(snapshot: Snapshot, shard: Shard) -> bool:
@@ -109,7 +125,7 @@ def _has_work(snapshot: Snapshot, owner: ShardOwner, doubt: Doubt) -> bool:
     """Whether the owner can pull now, or can report that no node has the points."""
     if snapshot.is_live(owner.node_id) is False or _is_read_only(snapshot):
         return False
-    return find_report(snapshot, owner.node_id) is not None and bool(doubt.sources or not doubt.absent)
+    return pulls_after_restore(snapshot, owner.node_id) and bool(doubt.sources or not doubt.absent)
 
 
 def _is_read_only(snapshot: Snapshot) -> bool:
@@ -122,9 +138,9 @@ def _list_pull_problems(snapshot: Snapshot, shard: Shard, owner: ShardOwner, dou
         yield _describe_down(node_id)
     elif _is_read_only(snapshot):
         yield _Problem(node_id, "cannot record its pulls", "run `etcdmeta cluster read-only off`")
-    elif report is None:
+    elif not pulls_after_restore(snapshot, node_id):
         yield _Problem(node_id, "cannot pull", "start its database with Copying", can_pass=True)
-    elif report.problem:
+    elif report is not None and report.problem:
         remedy = "it tries again; mend the cause, or see `etcdmeta shard status`"
         yield _Problem(node_id, f"could not merge {report.problem}", remedy, can_pass=True)
     yield from (_describe_absent(snapshot, shard, holder_id) for holder_id in doubt.absent)
@@ -139,6 +155,8 @@ def _describe_absent(snapshot: Snapshot, shard: Shard, holder_id: int) -> _Probl
         return _Problem(holder_id, text, f"see `etcdmeta node show {holder_id}`", can_pass=True)
     if holder_id in shard.damaged_holders if owner is None else owner.damage:
         return _describe_damage(shard, holder_id)
+    if _needs_hold(snapshot, shard, holder_id):
+        return _Problem(holder_id, "gives its files only during the hold", "run `etcdmeta cluster merge`")
     return _Problem(holder_id, "must be upgraded", _UPGRADE)
 
 

@@ -217,11 +217,13 @@ def test_after_a_restore_it_keeps_and_merges_files(etcd_store, start_agent, star
     for lost in (shard_id, shard_id + 1):
         (other.folder / f"{lost}.shard").write_text(json.dumps([(NOW, "cpu,n=2", "v", 0, "1")]))
     store.accept_restore()
+    store.release_cluster()  # too early, because this node exports leftover files only during the hold
     other = start_node(agent)
     store.wait_for(lambda snapshot: snapshot.file_report(owner.id) and snapshot.file_report(other.id))
     assert set(kept_files(store.latest())[other.id]) == {shard_id, shard_id + 1}
 
     assert merge_copies(store, timeout=foreign.SECONDS).is_complete
+    assert store.latest().is_held
     other.write(b"metrics", point(3))
     assert numbers(other.read(b"metrics")) == {1, 2, 3}
     store.release_cluster()

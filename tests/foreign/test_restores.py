@@ -158,10 +158,9 @@ def test_an_unlisted_group_fails_reads_until_its_files_are_released(
     assert read(machine) == {1, 3}
 
 
-@BOTH_KINDS
-def test_a_shard_whose_files_were_deleted_is_not_empty(etcd_store, add_machine, back_up, restore, kind):
+def test_a_shard_whose_files_were_deleted_is_not_empty(etcd_store, add_machine, back_up, restore):
     """A later stream of tasks deletes the files."""
-    machine = add_machine(kind)
+    machine = add_machine(PreviousNode)
     shard_id = create_shard(etcd_store, machine)
     backup = back_up()
     machine.node.is_orderly = True

@@ -24,7 +24,7 @@ from etcdmeta.commands.hold import ReleaseFiles
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles
 from etcdmeta.copies.merging import PATIENCE_SECONDS, merge_copies, require_mergeable
 from etcdmeta.model.files_after_restore_rules import was_restored
-from etcdmeta.model.merge_status import merge_status
+from etcdmeta.model.merge_status import merge_status, needs_hold
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.restore_doubts import list_unlisted_ranges
 from etcdmeta.report.advice import Advice
@@ -134,9 +134,10 @@ def _list_plannable(store: MetaStore, commands: Sequence[Command]) -> Sequence[C
     app,
     "merge",
     DRY_RUN,
-    epilog="The nodes merge their copies by themselves, if they use the gate. This command changes nothing. It gives "
-    "up after --patience without progress, or after 120 times as long while a live node pulls. Exit code 8: the merge "
-    "is incomplete; the output says what each node needs.",
+    epilog="The nodes merge their copies by themselves, if they use the gate. This command only waits, but holds a "
+    "released cluster again if a node gives its files only then. It gives up after --patience without progress, or "
+    "after 120 times as long while a live node pulls. Exit code 8: the merge is incomplete; the output says what "
+    "each node needs.",
 )
 def merge(
     session: CliSession,
@@ -146,6 +147,8 @@ def merge(
     seconds = parse_patience(patience)
     snapshot, info = session.read_snapshot()
     require_mergeable(snapshot)
+    if holds_again := needs_hold(snapshot):
+        session.note("this merge holds the cluster again, until `etcdmeta cluster release`", level="warning")
     if session.dry_run:
         status = merge_status(snapshot)
     else:
@@ -170,7 +173,7 @@ def merge(
             session.note(describe_merge_problem(status, node_id), level="warning")
     elif status.is_complete:
         output.print_message(done)
-        if snapshot.is_held:
+        if snapshot.is_held or holds_again:
             session.note("Next: `etcdmeta cluster release`")
     for trouble in find_restore_troubles(snapshot, time.time_ns()):
         session.note(f"{trouble.words}; see `etcdmeta cluster files`", level="warning")
