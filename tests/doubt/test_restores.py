@@ -12,9 +12,11 @@ from etcdmeta.commands.replication import MarkMissedWrites
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.doubts import list_awaited_nodes
 from etcdmeta.model.durations import DAY
+from etcdmeta.model.files_after_restore_record import FileReport
 from etcdmeta.model.restore_doubts import FILES_GONE, is_merging
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.records import keys
+from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import DeleteRange
 from etcdmeta.replication.reads import ShardFinder
 from etcdmeta.replication.shard_notes import ShardNotes
@@ -331,6 +333,25 @@ def test_files_without_a_note_are_pulled(moved):
     moved.restore(moved.backup, 1, 2)
 
     assert moved.first_answer(1) == BOTH
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_merged", [False, True])
+def test_an_upgrade_doubts_only_the_kept_files_that_the_previous_release_has_not_merged(moved, is_merged):
+    moved.restore(moved.backup)
+    moved.store.release_cluster()
+    shards = (moved.shard,)
+    merged = {"merged_shards": shards, "merged_sources": (2,)} if is_merged else {}
+    for node_id, fields in ((1, merged), (2, {"kept": shards})):
+        (moved.folder / f"disk-{node_id}" / "gate.shards").unlink()
+        report = FileReport(node_id=node_id, epoch=moved.store.latest().position.epoch, shards=shards, is_final=True)
+        moved.world.put_record(keys.file_report(node_id), encode_record(report.model_copy(update=fields)))
+    moved.store.read_consistent()
+
+    moved.start_node(2)
+
+    moved.store.wait_for(lambda now: now.file_report(2).is_checked)
+    assert (moved.store.latest().shard(moved.shard).restore_doubt is None) == is_merged
 
 
 @pytest.mark.long
