@@ -35,7 +35,7 @@ class HolderPulling(NodeJob):
         self._doubts = doubts
         self._tries = tries
         self._shards = ShardsWithHolders(context.node_id)
-        self._throttle = Throttle(times.rest_per_work, longest=times.check)
+        self._throttle = Throttle(times.rest_per_work)
         self._tasks = ShardTasks(
             "the pull",
             self._pull_shard,
@@ -58,7 +58,9 @@ class HolderPulling(NodeJob):
         wanted = await self._context.threads.run(self._plan)
         next_retry = await self._tasks.want(wanted)
         self._tries.forget_solved_problem()
-        return Sleep(next_retry, rest=self._throttle.end_work())
+        rest = self._throttle.end_work()
+        # Each pull is news, and a plan looks at all shards in doubt. The tasks go on with the last plan meanwhile.
+        return Sleep(next_retry, rest=rest if self._tasks.list_running() else min(rest, self._context.times.check))
 
     async def close(self) -> None:
         await self._tasks.close()

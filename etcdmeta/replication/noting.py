@@ -98,14 +98,16 @@ class Noting:
     def _follow_groups(self, snapshot: Snapshot) -> None:
         before = self._followed
         if before is None or before.position.epoch != snapshot.position.epoch:
-            group_ids = find_changed_groups(Tables(), snapshot.tables)
+            group_ids = find_changed_groups(Tables(), snapshot.tables) | self._held_back
             may_have_ended = {note.shard_id for note in self.notes.list_all()}
         else:
-            group_ids = find_changed_groups(before.tables, snapshot.tables) | self._held_back
+            group_ids = find_changed_groups(before.tables, snapshot.tables)
+            if self._held_back and _may_have_ended_merges(before, snapshot):
+                group_ids |= self._held_back
             rows = filter(None, map(before.tables.groups.get, group_ids))
             may_have_ended = {i for value, *_ in rows for i in read_shard_ids(value) if self.notes.find(i)}
-        self._held_back = set()
         for group_id in group_ids:
+            self._held_back.discard(group_id)
             may_have_ended -= self._follow_group(snapshot, group_id)
         self._end_shards(snapshot, may_have_ended)
 
@@ -165,6 +167,13 @@ def _must_hold_back(snapshot: Snapshot, shard_id: int) -> bool:
     if has_holders(value) and is_merging(snapshot, snapshot.shard(shard_id)):
         return True
     return bool(list_awaited_nodes(snapshot)) and snapshot.shard(shard_id).restore_doubt is not None
+
+
+def _may_have_ended_merges(before: Snapshot, now: Snapshot) -> bool:
+    """Whether `_must_hold_back` may have changed for a group that has not, as when a holder was given up."""
+    old, new = before.tables, now.tables
+    is_same = old.nodes is new.nodes and old.file_reports is new.file_reports and old.leftovers is new.leftovers
+    return not is_same or list_awaited_nodes(before) != list_awaited_nodes(now)
 
 
 def _is_ahead(note: ShardNote, now: Commit) -> bool:

@@ -355,6 +355,24 @@ def test_an_upgrade_doubts_only_the_kept_files_that_the_previous_release_has_not
 
 
 @pytest.mark.long
+def test_a_note_is_settled_when_the_last_holder_is_removed(moved):
+    def is_unsettled():
+        return ShardNotes(moved.folder / "disk-2" / "gate.shards").find(moved.shard).is_unsettled
+
+    backup = moved.back_up()
+    moved.stop(1, 2)
+    (moved.folder / "disk-1" / "gate.shards").unlink()
+    moved.restore(backup, 1)
+    moved.stop(1)
+    moved.start_reporting(2)
+    wait_until(is_unsettled)
+
+    moved.remove_node(1)
+
+    wait_until(lambda: not is_unsettled())
+
+
+@pytest.mark.long
 def test_a_move_awaits_no_node(moved):
     moved.restore(moved.back_up(), 2, is_move=True)
 
