@@ -39,7 +39,7 @@ class Failure(str):
 
 
 @contextmanager
-def reading(reads, pause=0.01):
+def reading(reads, pause=0.03):
     """Repeats the reads during the block."""
     has_ended = threading.Event()
 

@@ -89,6 +89,7 @@ def test_a_recovery_brings_all_entries_back_and_puts_nothing_in_doubt(disaster):
     assert [shard for group in snapshot.groups() for shard in group.shards if shard.restore_doubt] == []
 
 
+@pytest.mark.soak
 def test_no_query_is_short_after_an_accepted_restore(disaster):
     with disaster.reading():
         disaster.restore_etcd()
