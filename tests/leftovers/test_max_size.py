@@ -65,14 +65,21 @@ def running(site, **options):
 
 
 def find_refused(site):
-    """Returns the shards that a new gate of node 1 calls damaged. No job runs that could have told it."""
+    """Returns the shards that a new gate of node 1 calls damaged. No job runs that could have told it.
+
+    It may refuse the others, because the node has not reported its files. A read would wait for that first.
+    """
     node, snapshot, refused = open_new_gate(site), site.store.read_consistent(), set()
     for group, shard, _ in snapshot.shards_of(1):
+        ticket = make_destination(snapshot, group, shard, 1).ticket._replace(token=1)  # as for a copy
         try:
-            with node.gate.read(make_destination(snapshot, group, shard, 1).ticket):
+            with node.gate.export(ticket):
                 pass
         except ShardDamaged:
             refused.add(shard.id)
+        except ShardUnavailable as refusal:
+            if "are reported" not in refusal.message:
+                raise
     return refused
 
 
