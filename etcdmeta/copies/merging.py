@@ -39,14 +39,14 @@ def merge_copies(
     check_optional_seconds(timeout)
     check_seconds(patience, "patience")
     _hold_if_needed(store)
-    advanced_at, seen = clock.monotonic(), (0, 0)
+    advanced_at, seen = clock.monotonic(), (0, 0, 0)
     deadline = math.inf if timeout is None else advanced_at + timeout
     while True:
         snapshot, now = store.read_consistent(), clock.monotonic()
         require_mergeable(snapshot)
         status = merge_status(snapshot)
         report(status)
-        if (progress := (_count_reports(snapshot), status.done)) > seen:
+        if (progress := (_count_reports(snapshot), status.done, status.total)) != seen:
             advanced_at, seen = now, progress
         if not status.awaited:
             return status

@@ -14,15 +14,15 @@ from etcdmeta.model.doubts import find_report, list_awaited_nodes
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import NEVER_CURRENT, Node
 from etcdmeta.model.epochs import generations_behind, is_generation_unreported
-from etcdmeta.model.health import NodeCondition, condition_of
+from etcdmeta.model.health import NodeCondition, ShardStatusBuilder, condition_of
 from etcdmeta.model.labels import show_label
 from etcdmeta.model.load import is_busy
+from etcdmeta.model.shard_statuses import evaluate_statuses
 from etcdmeta.model.shares import weight_of
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import NodeState
 from etcdmeta.report.busy_nodes import find_busy_troubles, list_busy_nodes
 from etcdmeta.report.disks import ABOVE_HIGH, ABOVE_LOW, HIGH, LOW, format_disk_cell, name_level, percent_used
-from etcdmeta.report.holders import find_doubts_after_losses
 from etcdmeta.report.items import Id, Item, Time
 from etcdmeta.report.listing import MAGENTA, RED, Column, Listing
 from etcdmeta.report.node_problems import NodeProblemItem, make_problem_items
@@ -126,7 +126,7 @@ def make_node_listing(snapshot: Snapshot, nodes: Iterable[Node], *, is_current: 
     """Return a listing of nodes, for all formats. ``is_current``: False if the snapshot no longer follows etcd."""
     now, owners = time.time_ns(), snapshot.owner_counts()
     damaged = count_damaged_copies(snapshot)
-    after_loss = {} if list_awaited_nodes(snapshot) else find_doubts_after_losses(snapshot)
+    after_loss = {} if list_awaited_nodes(snapshot) else _find_doubted_copies(snapshot, now)
     items = [
         make_node_item(snapshot, node, now, owners.get(node.id, 0), damaged[node.id], after_loss.get(node.id, ()))
         for node in nodes
@@ -267,6 +267,18 @@ def make_node_item(
         storage_problems=make_storage_problem_items({node.id: liveness.storage_problems}),
         problems=make_problem_items(snapshot, node.id),
     )
+
+
+def _find_doubted_copies(snapshot: Snapshot, now: int) -> dict[int, set[int]]:
+    """By node id, the shards of which its copy is in doubt. A restore can put all there, so none is decoded."""
+    statuses = evaluate_statuses(snapshot, ShardStatusBuilder.of(snapshot, now))
+    found: dict[int, set[int]] = {}
+    for cohort in statuses.of_kind(lambda status: any(owner.is_in_doubt for owner in status.owners)).cohorts:
+        shard_ids = [shard_id for refs in cohort.members.values() for _, _, shard_id in refs]
+        for owner in cohort.first.owners:
+            if owner.is_in_doubt:
+                found.setdefault(owner.node_id, set()).update(shard_ids)
+    return found
 
 
 def _count_doubts(snapshot: Snapshot, node_id: int, owners: int, after_loss: Collection[int]) -> int:
