@@ -8,7 +8,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
-from etcdmeta.model.doubts import find_doubt_after_loss, list_awaited_nodes
+from etcdmeta.model.doubts import list_awaited_nodes
 from etcdmeta.model.health import OwnerDetails, ShardStatus, ShardStatusBuilder
 from etcdmeta.model.moves import describe_down
 from etcdmeta.model.names import name_nodes, pluralize
@@ -18,7 +18,6 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.quoting import quote_text
 from etcdmeta.report.etcd_alarms import find_alarm_troubles
-from etcdmeta.report.holders import list_shards_with_holders
 from etcdmeta.report.items import Id, Item
 from etcdmeta.report.printed_commands import add_connection_flags
 from etcdmeta.report.restore_troubles import find_restore_troubles
@@ -109,6 +108,7 @@ def check_stop(
     ``check_files`` gets the other nodes on which the shards rely. It is called only if the metadata allows a yes.
     """
     builder = ShardStatusBuilder.of(snapshot, now)
+    everything = evaluate_statuses(snapshot, builder)
     owned = evaluate_statuses(snapshot, builder, node_ids=node_ids).where(
         lambda status: len(_others(status, node_ids)) < len(status.owners)
     )
@@ -122,7 +122,7 @@ def check_stop(
     at_risk = find_short(node_ids)
     reasons = list(_find_doubts(snapshot, alarms))
     if not list_awaited_nodes(snapshot):  # Otherwise that is the cause for every shard.
-        reasons += [*_describe_risks(at_risk, node_ids, reports), *_describe_running_pulls(snapshot, node_ids)]
+        reasons += [*_describe_risks(at_risk, node_ids, reports), *_describe_running_pulls(everything, node_ids)]
     if owned and (cut_off := find_cut_off_reporters(snapshot, reports)):
         reasons.append(
             f"{name_nodes(cut_off)} cannot reach many nodes, so any copy may be affected; see `etcdmeta health`"
@@ -136,7 +136,7 @@ def check_stop(
         unproven = find_short({*node_ids, *files.doubtful, *files.unasked})
         unchecked = _find_partners(unproven, node_ids).intersection(files.unasked)
         warnings += _describe_unchecked_files(files, unchecked)
-    unavailable = evaluate_statuses(snapshot, builder).of_kind(lambda status: not status.ready)
+    unavailable = everything.of_kind(lambda status: not status.ready)
     if elsewhere := unavailable.where(lambda s: len(_others(s, node_ids)) == len(s.owners)):
         warnings.append(f"already unavailable: {pluralize(len(elsewhere), 'other shard')}; see `etcdmeta shard status`")
     unlisted = (each for each in find_restore_troubles(snapshot, now) if each.kind is TroubleKind.UNLISTED_FILES)
@@ -203,17 +203,17 @@ def _find_doubts(snapshot: Snapshot, alarms: Collection[str]) -> Iterator[str]:
         yield f"{pluralize(len(snapshot.unreadable), 'record')} cannot be decoded; see `etcdmeta shard status`"
 
 
-def _describe_running_pulls(snapshot: Snapshot, node_ids: Collection[int]) -> Iterator[str]:
-    """After a loss, an owner serves without the points of a holder that is down, also of one that owns nothing."""
-    needed: dict[int, set[int]] = {}
-    for shard in list_shards_with_holders(snapshot):
-        doubts = filter(None, (find_doubt_after_loss(snapshot, shard, owner) for owner in shard.serving_owners()))
-        if holders := {node_id for doubt in doubts for node_id in doubt.sources if node_id in node_ids}:
-            needed[shard.id] = holders
-    if needed:
+def _describe_running_pulls(statuses: ShardStatuses, node_ids: Collection[int]) -> Iterator[str]:
+    """After a loss or a restore, an owner lacks the points of a holder that is down, also of one that owns nothing."""
+
+    def list_needed(status: ShardStatus) -> set[int]:
+        return {i for owner in status.owners for i in owner.pulls_from if i in owner.record.holders and i in node_ids}
+
+    if pulling := statuses.of_kind(list_needed):
+        holders = (node_id for status, _ in pulling.kinds() for node_id in list_needed(status))
         yield (
-            f"{pluralize(len(needed), 'shard')}: after a loss or a restore, an owner must still pull from "
-            f"{name_nodes(set[int]().union(*needed.values()))}; see `etcdmeta shard explain {min(needed)}`"
+            f"{pluralize(len(pulling), 'shard')}: after a loss or a restore, an owner must still pull from "
+            f"{name_nodes(holders)}; see `etcdmeta shard explain {pulling[0].shard_id}`"
         )
 
 
