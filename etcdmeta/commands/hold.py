@@ -26,6 +26,8 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 
+_RANGE_FIELDS = ("policy_id", "database", "policy", "start", "end", "shards")
+
 
 def require_not_held(snapshot: Snapshot, what: str) -> None:
     """Raises `ClusterHeld`. This needs no compare, because every commit compares the cluster record."""
@@ -114,6 +116,12 @@ class ReportFiles(RestoreReport, Command):
     is_final: bool = False
     is_checked: bool = False
     unlisted: tuple[tuple[int, str, str, int, int, tuple[int, ...]], ...] = ()
+
+    @staticmethod
+    def describe_range(unlisted: UnlistedRange) -> tuple[object, ...]:
+        """Returns an item of ``unlisted``."""
+        return tuple(getattr(unlisted, name) for name in _RANGE_FIELDS)
+
     unnoted: tuple[int, ...] = ()
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
@@ -124,7 +132,7 @@ class ReportFiles(RestoreReport, Command):
         report = snapshot.file_report(node.id) or FileReport(node_id=node.id, epoch=self.epoch)
         kept, released = still_kept(snapshot, report, self.kept), still_released(snapshot, report)
         if self.is_checked and not report.is_checked:
-            ranges = (dict(zip(UnlistedRange.model_fields, each, strict=True)) for each in self.unlisted)
+            ranges = (dict(zip(_RANGE_FIELDS, each, strict=True)) for each in self.unlisted)
             unlisted = tuple(UnlistedRange.model_validate(each) for each in ranges)
             report = report.model_copy(update={"is_checked": True, "unlisted": unlisted, "unnoted": self.unnoted})
         builder = _update(snapshot, report, shards=self.shards, kept=kept, released=released, is_final=self.is_final)

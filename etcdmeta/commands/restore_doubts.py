@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from pydantic import Field
+
 from etcdmeta.commands.base import (
     Command,
     CommandContext,
@@ -14,13 +16,14 @@ from etcdmeta.commands.base import (
 )
 from etcdmeta.commands.damage import ReportDamage, change_starts
 from etcdmeta.commands.hold import RestoreReport, require_accepted_epoch, require_epoch
-from etcdmeta.commands.node import exclude_other_spellings, get_unremoved_node
+from etcdmeta.commands.node import claim_identity, exclude_other_spellings, find_node_by_identity, get_unremoved_node
 from etcdmeta.commands.shard import ShardEdit
 from etcdmeta.model.doubts import find_report, find_stored_report
 from etcdmeta.model.entities import ClusterRecord, Node, Shard
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.names import check_node_address, name_nodes
 from etcdmeta.model.restore_doubts import FILES_GONE, Shortfall, find_shortfall, is_merging
+from etcdmeta.model.shard_notes import Member
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.starts_record import DoubtReport
 from etcdmeta.model.states import NodeState
@@ -31,26 +34,34 @@ from etcdmeta.records.codec import decode_owner, encode_message
 class RecallNode(RestoreReport, Command):
     """Brings back what a restore has lost of a node with a gate, so that nobody overlooks its files.
 
-    The node gets a record, unless another one has its address. If it ``can_report``, it is awaited from now on.
+    The node gets a record. If another one has its address, that has a made-up address until the node joins again.
+    If it ``can_report``, it is awaited from now on.
 
-    Compares: ``mod(node/N)``, or that id and address are free; ``mod(starts/N)``.
-    Writes: ``node/N``, ``name/host/E``, ``starts/N``.
+    Compares: ``mod(node/N)``, or that id, address and identity are free; ``mod(starts/N)``.
+    Writes: ``node/N``, ``name/host/E``, ``name/identity/H``, ``starts/N``.
     Errors: `InvalidAddress`, `ClusterRestored`, `Refused` (there was another restore).
     """
 
     NAME: ClassVar[str] = "recall node"
+    SECRET_FIELDS: ClassVar[frozenset[str]] = frozenset({"identity_hash"})
 
     node_id: int
     epoch: int
     host: str
     reports_liveness: bool = False
     can_report: bool = False
+    identity_hash: bytes = Field(default=b"", repr=False)
+
+    @classmethod
+    def of(cls, member: Member, epoch: int) -> RecallNode:
+        fields = member._asdict()
+        return cls(identity_hash=bytes.fromhex(fields.pop("identity")), epoch=epoch, **fields)
 
     def is_done(self, snapshot: Snapshot) -> bool:
         node = snapshot.find_node(self.node_id)
         if node is None:
             skipped = snapshot.cluster.ids_before_restore.get("node", 0) if snapshot.cluster else 0
-            return not 0 < self.node_id <= skipped or snapshot.node_by_host(self.host) is not None
+            return not 0 < self.node_id <= skipped
         return node.state == NodeState.REMOVED or (node.uses_gate and not self._lacks_report(snapshot))
 
     def _lacks_report(self, snapshot: Snapshot) -> bool:
@@ -68,11 +79,17 @@ class RecallNode(RestoreReport, Command):
         if (node := snapshot.find_node(self.node_id)) is not None:
             builder.update(keys.node(node.id), node, uses_gate=True)
         else:
-            builder.create(
-                Node(id=self.node_id, host=self.host, reports_liveness=self.reports_liveness, uses_gate=True)
-            )
-            exclude_other_spellings(builder, snapshot, self.node_id, self.host)
+            self._create_record(builder, snapshot)
         return builder.build(f"node {self.node_id} at {self.host} may have files from before the restore")
+
+    def _create_record(self, builder: TransactionBuilder, snapshot: Snapshot) -> None:
+        host = self.host if snapshot.node_by_host(self.host) is None else f"node-{self.node_id}.invalid:1"
+        node = Node(id=self.node_id, host=host, reports_liveness=self.reports_liveness, uses_gate=True)
+        if self.identity_hash and find_node_by_identity(snapshot, self.identity_hash) is None:
+            node = node.model_copy(update={"identity_hash": self.identity_hash})
+            claim_identity(builder, self.identity_hash, node.id)
+        builder.create(node)
+        exclude_other_spellings(builder, snapshot, node.id, host)
 
 
 class DoubtShard(RestoreReport, Command):
@@ -81,6 +98,7 @@ class DoubtShard(RestoreReport, Command):
     - ``known_epoch``, ``known_generation``: when the node has noted the state of the owners that it knows. In that
       state, the nodes ``known_serving`` served, and ``known_owners`` were all owners. 0 and empty without such a note.
     - ``has_files``: the node has files of the shard. ``is_freed``: it has deleted those that it had.
+      ``is_empty``: it has a note of the shard, and has never had files.
 
     A shard that was created since the restore stays as it is: files with its id have the points of another shard.
 
@@ -100,6 +118,15 @@ class DoubtShard(RestoreReport, Command):
     known_owners: tuple[int, ...] = ()
     has_files: bool = False
     is_freed: bool = False
+    is_empty: bool = False
+
+    def is_known(self, snapshot: Snapshot) -> bool:
+        """Whether the command says nothing about the sender's files, and another node has told the rest."""
+        shard = snapshot.find_shard(self.shard_id)
+        doubt = None if shard is None else shard.restore_doubt
+        if doubt is None or doubt.epoch != self.epoch or self.has_files or self.is_freed or self.is_empty:
+            return False
+        return doubt.known_generation >= self.known_generation or doubt.complete == self.known_serving
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
@@ -146,9 +173,20 @@ class DoubtShard(RestoreReport, Command):
         if self.known_serving and self.known_generation > doubt.known_generation:
             doubt.known_epoch, doubt.known_generation = self.known_epoch, self.known_generation
             doubt.complete[:] = sorted(self.known_serving)
+            self._forget_healed_damage(edit, shard)
+        if self.is_empty:
+            doubt.empty[:] = sorted({*doubt.empty, self.node_id})
         if self.is_freed:
             doubt.freed[:] = sorted({*doubt.freed, self.node_id})
         return bool(doubt.SerializeToString() != before)
+
+    def _forget_healed_damage(self, edit: ShardEdit, shard: Shard) -> None:
+        """A node that serves in the later state has finished a copy since. Its gate knows of newer damage."""
+        returned = set(self.known_serving).difference(owner.node_id for owner in shard.serving_owners())
+        for node_ids in (edit.shard.damaged_holders, edit.shard.salvaged_holders):
+            node_ids[:] = [node_id for node_id in node_ids if node_id not in returned]
+        for node_id in returned.intersection(owner.node_id for owner in shard.owners):
+            edit.put_owner(node_id, damage="", healing_problem="")
 
 
 def is_from_before_restore(cluster: ClusterRecord, shard_id: int) -> bool:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 from collections.abc import Collection
+from itertools import islice
 from typing import NamedTuple
 
 from etcdmeta.cache.changes import Change
@@ -20,10 +22,9 @@ from etcdmeta.model.files_after_restore_record import FileReport
 from etcdmeta.model.files_after_restore_rules import find_merged_earlier, next_report, was_restored
 from etcdmeta.model.leftover_files_rules import Origin, find_leftovers, find_places
 from etcdmeta.model.report_schedule import ReportSchedule
-from etcdmeta.model.shard_notes import Member
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.records.keys import RecordKind
-from etcdmeta.replication.noting import is_check_due
+from etcdmeta.replication.noting import is_check_due, may_hide_shards
 from etcdmeta.store.ids import read_next_ids
 
 log = logging.getLogger(__name__)
@@ -165,14 +166,14 @@ class FileInventory:
     def _commit_check(self, check: RestoreCheck, report: FileReport, stored: FileReport | None) -> dict[str, object]:
         """Commits the doubts, which must be complete before the report ends the wait. Returns its further fields."""
         context, snapshot = self._context, self._context.store.latest()
-        node = snapshot.node(context.node_id)
-        own = Member(node.id, node.host, node.reports_liveness, can_report=False)
-        for recall in check.list_recalls(own):
+        for recall in check.list_recalls():
             context.commits.execute(recall)
         doubts = list(check.list_doubts(_list_unexplained(snapshot, report, stored)))
-        for start in range(0, len(doubts), _DOUBTS_PER_COMMIT):
-            context.commits.execute(*doubts[start : start + _DOUBTS_PER_COMMIT])
-        unlisted = tuple(tuple(value for _, value in each) for each in check.find_unlisted(report))
+        random.shuffle(doubts)  # Many nodes know the same changes, and each needs to be told only once.
+        news = (doubt for doubt in doubts if not doubt.is_known(context.store.latest()))
+        while batch := list(islice(news, _DOUBTS_PER_COMMIT)):
+            context.commits.execute(*batch)
+        unlisted = tuple(map(ReportFiles.describe_range, check.find_unlisted(report)))
         return {"is_checked": True, "unlisted": unlisted, "unnoted": check.find_unnoted(report)}
 
     def _store_report(self, report: FileReport, stored: FileReport | None, check: RestoreCheck | None) -> bool:
@@ -214,9 +215,9 @@ def is_restore_news(change: Change, node_id: int) -> bool:
 def find_unowned(snapshot: Snapshot, node_id: int, shard_ids: Collection[int]) -> set[int] | None:
     """The shards among these that the node does not own, whatever the status.
 
-    None if this is unknown, because there are unreadable records, and any of them could be the shard's group.
+    None if this is unknown, because a record that cannot be decoded could be the shard's group.
     """
-    if snapshot.unreadable:
+    if may_hide_shards(snapshot):
         return None
     owned = {shard_id for shard_id, place in find_places(snapshot, shard_ids).items() if node_id in place.node_ids}
     return set(shard_ids) - owned

@@ -10,9 +10,9 @@ from etcdmeta.model.epochs import ClusterState
 from etcdmeta.model.files_after_restore_record import FileReport, UnlistedRange
 from etcdmeta.model.leftover_files_record import Leftovers
 from etcdmeta.model.restore_doubts import is_merging
-from etcdmeta.model.shard_notes import Member, Place, ShardNote
+from etcdmeta.model.shard_notes import Place, ShardNote
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.replication.noting import list_members
+from etcdmeta.replication.noting import describe_member, list_members
 from etcdmeta.replication.shard_notes import ShardNotes, read_note, read_notes
 
 MAX_UNLISTED_RANGES = 1_000
@@ -50,14 +50,15 @@ class RestoreCheck:
             note = known.get(seen.shard_id)
             if note is None:
                 known[seen.shard_id] = seen
-            elif note.seen.epoch == seen.seen.epoch and note.seen < seen.seen and not note.is_unsettled:
+            elif _is_behind(note, seen):
                 known[seen.shard_id] = note._replace(owners=seen.owners, seen=seen.seen)
         return known
 
-    def list_recalls(self, own: Member) -> list[RecallNode]:
+    def list_recalls(self) -> list[RecallNode]:
         """The restored record of the node itself may be older than its gate, too."""
+        own = describe_member(self._snapshot, self._snapshot.node(self._node_id))
         members = [*self._notes.members, *([] if self._lost is None else list_members(self._lost)), own]
-        recalls = (RecallNode(epoch=self._state.cluster.epoch, **each._asdict()) for each in dict.fromkeys(members))
+        recalls = (RecallNode.of(member, self._state.cluster.epoch) for member in dict.fromkeys(members))
         return [recall for recall in recalls if not recall.is_done(self._snapshot)]
 
     # --- Shards that the metadata has
@@ -69,32 +70,26 @@ class RestoreCheck:
             current = read_note(self._snapshot, shard_id)
             if current is None or not is_from_before_restore(self._state.cluster, shard_id):
                 continue
-            doubt = self._judge_note(self._known[shard_id], current) if shard_id in self._known else None
-            if doubt is None and self._notes.find(shard_id) is None:
-                doubt = self._judge_unnoted(current, unexplained)
-            if doubt is not None:
-                yield doubt
+            note = self._known.get(shard_id)
+            if note is not None and (_is_other_shard(note, current) or self._was_merged_earlier(note)):
+                continue
+            later = note if note is not None and self._is_later(note, current) else None
+            is_freed = self._has_freed(current)
+            owns_freed = is_freed and current.owners is not None and current.owners.includes(self._node_id)
+            if later or owns_freed or (shard_id in unexplained and self._notes.find(shard_id) is None):
+                yield self._make_doubt(shard_id, later, is_freed=is_freed)
 
-    def _judge_note(self, note: ShardNote, current: ShardNote) -> DoubtShard | None:
-        owners = current.owners
-        assert owners is not None
-        if _is_other_shard(note, current) or self._was_merged_earlier(note):
-            return None
-        is_later = note.is_later_than(owners, self._state)
-        is_outdated = note.ended is None and note.owners not in (None, owners) and not is_later
-        is_freed = note.is_freed and not is_outdated
-        if not (is_later or (is_freed and owners.includes(self._node_id))):
-            return None
-        doubt = self._make_doubt(note.shard_id, is_freed=is_freed or self._has_forgotten(current))
-        if not is_later or note.owners is None:
-            return doubt
-        known = {
-            "known_epoch": note.seen.epoch,
-            "known_generation": note.seen.generation,
-            "known_serving": tuple(sorted(note.owners.serving)),
-            "known_owners": tuple(node_id for node_id, _, _ in note.owners.statuses),
-        }
-        return doubt.model_copy(update=known)
+    def _is_later(self, note: ShardNote, current: ShardNote) -> bool:
+        assert current.owners is not None
+        return note.is_later_than(current.owners, self._state)
+
+    def _has_freed(self, current: ShardNote) -> bool:
+        """Whether the node has deleted its files, and not before the restored state."""
+        note = self._notes.find(current.shard_id)
+        if note is None:
+            return self._has_forgotten(current)
+        is_past = note.ended is None and note.owners not in (None, current.owners) and not self._is_later(note, current)
+        return note.is_freed and not is_past
 
     def _was_merged_earlier(self, note: ShardNote) -> bool:
         """The node may have been down when the owners finished their pulls after an earlier restore."""
@@ -105,31 +100,39 @@ class RestoreCheck:
         has_ended_since = note.ended is not None and note.ended.epoch != note.seen.epoch
         return not has_ended_since and not is_merging(self._snapshot, shard)
 
-    def _judge_unnoted(self, current: ShardNote, unexplained: Collection[int]) -> DoubtShard | None:
-        is_freed = self._has_forgotten(current)
-        return self._make_doubt(current.shard_id, is_freed) if is_freed or current.shard_id in unexplained else None
-
     def _has_forgotten(self, current: ShardNote) -> bool:
         """A node notes each shard that it serves. So one without a note and without files has ended long ago."""
-        shard_id = current.shard_id
-        if shard_id > self._notes.forgotten or self._notes.find(shard_id) or shard_id in self._with_files:
+        if current.shard_id > self._notes.forgotten or current.shard_id in self._with_files:
             return False
         return current.owners is not None and self._node_id in current.owners.serving
 
-    def _make_doubt(self, shard_id: int, is_freed: bool) -> DoubtShard:
-        return DoubtShard(
+    def _make_doubt(self, shard_id: int, later: ShardNote | None, *, is_freed: bool) -> DoubtShard:
+        has_files, has_note = shard_id in self._with_files, self._notes.find(shard_id) is not None
+        doubt = DoubtShard(
             shard_id=shard_id,
             node_id=self._node_id,
             epoch=self._state.cluster.epoch,
-            has_files=shard_id in self._with_files,
+            has_files=has_files,
             is_freed=is_freed,
+            is_empty=has_note and not (has_files or is_freed),
         )
+        if later is None or later.owners is None:
+            return doubt
+        known = {
+            "known_epoch": later.seen.epoch,
+            "known_generation": later.seen.generation,
+            "known_serving": tuple(sorted(later.owners.serving)),
+            "known_owners": tuple(node_id for node_id, _, _ in later.owners.statuses),
+        }
+        return doubt.model_copy(update=known)
 
     # --- Shards that it lacks
 
     def find_unlisted(self, report: FileReport) -> tuple[UnlistedRange, ...]:
         """The ranges of the kept shards that the restore has lost."""
         cluster, listed = self._state.cluster, self._snapshot.tables.shards
+        if cluster.epoch_start is not None and cluster.epoch_start.is_move:
+            return ()
         highest = max((i for i in listed if is_from_before_restore(cluster, i)), default=0)
         by_place: dict[Place, list[int]] = defaultdict(list)
         for note in filter(None, map(self._known.get, report.kept)):
@@ -161,6 +164,12 @@ class RestoreCheck:
         database = self._snapshot.find_database(place.database)
         is_listed = database is not None and self._snapshot.tables.policy(database.id, place.policy_id) is not None
         return place if is_listed else place._replace(policy_id=0)
+
+
+def _is_behind(note: ShardNote, seen: ShardNote) -> bool:
+    """Whether the node would have replaced its note, had it had the time."""
+    is_served = seen.owners is not None and bool(seen.owners.serving)
+    return is_served and note.seen.epoch == seen.seen.epoch and note.seen < seen.seen and not note.is_unsettled
 
 
 def _is_other_shard(note: ShardNote, current: ShardNote | None) -> bool:

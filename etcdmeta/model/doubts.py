@@ -50,8 +50,10 @@ def find_stored_report(snapshot: Snapshot, node_id: int) -> DoubtReport | None:
 def list_awaited_nodes(snapshot: Snapshot) -> list[int]:
     """The ids of the nodes that can report their files after the restore, and have not. All shards wait for them."""
     cluster = snapshot.cluster
-    if cluster is None or not cluster.epochs:
-        return []
+    return [] if cluster is None or not cluster.epochs else snapshot.derive(_list_awaited_nodes)
+
+
+def _list_awaited_nodes(snapshot: Snapshot) -> list[int]:
     unreported = snapshot.derive_from_file_reports(_list_unreported_nodes)
     return [node_id for node_id, has_gate in unreported.items() if has_gate and find_report(snapshot, node_id)]
 

@@ -322,6 +322,7 @@ class RestoreDoubt(FrozenModel):
     - ``known_epoch``, ``known_generation``: when a node has noted the latest state of the owners. 0 if none has.
     - ``complete``: the nodes that served in that state, and the owners that have pulled from one of them.
     - ``freed``: the nodes that have deleted their files, and have not made up for that by such a pull.
+    - ``empty``: the nodes that have a note of the shard, and have never had files of it.
     """
 
     epoch: Id
@@ -329,6 +330,7 @@ class RestoreDoubt(FrozenModel):
     known_generation: int = 0
     complete: tuple[Id, ...] = ()
     freed: tuple[Id, ...] = ()
+    empty: tuple[Id, ...] = ()
 
 
 class Shard(FrozenModel):

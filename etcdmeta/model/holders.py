@@ -44,9 +44,11 @@ def list_complete_holders(snapshot: Snapshot, shard: Shard, owner: ShardOwner) -
     damaged = {*shard.damaged_holders, *shard.salvaged_holders, *(o.node_id for o in shard.owners if o.damage)}
 
     def has_lost_files(node_id: int) -> bool:
-        """A shard that nobody has written has no files. But this one had, if the owner has deleted some."""
-        report = snapshot.file_report(node_id)
-        return owner.node_id in doubt.freed and report is not None and not report.has_files(shard.id)
+        """A shard that nobody has written has no files. If the node serves, its gate can tell the difference."""
+        report, holder = snapshot.file_report(node_id), shard.owner(node_id)
+        if report is None or report.has_files(shard.id) or (holder is not None and holder.serves):
+            return False
+        return bool(doubt.freed) or (report.is_checked and node_id not in doubt.empty)
 
     others = set(doubt.complete).difference(doubt.freed, damaged, [owner.node_id])
     return sorted(i for i in others if not (is_given_up(snapshot, shard, i) or has_lost_files(i)))

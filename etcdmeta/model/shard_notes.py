@@ -34,10 +34,14 @@ class Place(NamedTuple):
 
 
 class Owners(NamedTuple):
-    """A state of a shard's owners. ``token``: its `Shard.last_attempt`. ``statuses``: node id, attempt and status."""
+    """A state of a shard's owners. ``token``: its `Shard.last_attempt`. ``statuses``: node id, attempt and status.
+
+    ``lost_at``: the time of its latest `DataLoss`, after which the owners have pulled or must pull.
+    """
 
     token: int
     statuses: tuple[tuple[int, int, str], ...]
+    lost_at: int = 0
 
     @property
     def serving(self) -> set[int]:
@@ -52,6 +56,8 @@ class Owners(NamedTuple):
 
     def can_precede(self, other: Owners) -> bool:
         """In one history, a token never decreases, and the write set gains an owner only with a new token."""
+        if self.lost_at > other.lost_at:
+            return False
         return self.token < other.token or (self.token == other.token and self.write_set >= other.write_set)
 
 
@@ -97,9 +103,13 @@ class ShardNote(NamedTuple):
 
 
 class Member(NamedTuple):
-    """What a node knows of a node with a gate. ``can_report``: it is awaited after a restore."""
+    """What a node knows of a node with a gate. ``can_report``: it is awaited after a restore.
+
+    ``identity``: the `Node.identity_hash`, in hexadecimal.
+    """
 
     node_id: int
     host: str
     reports_liveness: bool
     can_report: bool
+    identity: str = ""

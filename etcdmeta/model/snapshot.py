@@ -118,6 +118,7 @@ class Snapshot:
         "_cache",
         "_capabilities",
         "_cluster",
+        "_derived",
         "_least_group_sizes",
         "_live",
         "cached_owner_counts",
@@ -148,6 +149,7 @@ class Snapshot:
         self._by_sizes: dict[Hashable, Any] = {}
         """The results of `derive_from_sizes`."""
         self._by_file_reports: dict[Hashable, Any] = {}
+        self._derived: dict[Hashable, Any] = {}
         self._least_group_sizes: dict[bytes, SizeTotal] = {}
         """By the stored value of the group, which contains its id."""
         self.cached_owner_counts: OwnerCounts | None = None
@@ -777,6 +779,13 @@ class Snapshot:
         row = self.tables.file_reports.get(node_id)
         report = None if row is None else self.decode(FileReport, row, node_id)
         return report if report and self.cluster and report.epoch == self.cluster.epoch else None
+
+    def derive(self, compute: Callable[[Snapshot], T]) -> T:
+        """The result of ``compute``, which this snapshot keeps."""
+        if compute not in self._derived:
+            self._derived[compute] = compute(self)
+        result: T = self._derived[compute]
+        return result
 
     def derive_from_file_reports(self, compute: Callable[[Snapshot], T]) -> T:
         """The result of ``compute``, which following snapshots keep until a report, a node or the cluster changes."""

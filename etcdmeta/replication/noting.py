@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from functools import partial
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.model.changed_groups import find_changed_groups
 from etcdmeta.model.doubts import find_stored_report, list_awaited_nodes
+from etcdmeta.model.entities import Node
 from etcdmeta.model.epochs import ClusterState
 from etcdmeta.model.restore_doubts import is_merging
 from etcdmeta.model.shard_notes import Commit, Member, ShardNote
@@ -15,6 +15,7 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.tables import Tables
 from etcdmeta.records.group_parts import read_shard_ids
 from etcdmeta.records.group_patterns import has_holders
+from etcdmeta.records.keys import RecordKind, parse_key
 from etcdmeta.replication.shard_notes import ShardNotes, read_note, read_notes
 from etcdmeta.store import MetaStore
 
@@ -49,7 +50,8 @@ class Noting:
         """Before the node stores points of these shards. Older files stay without a note until they are checked."""
         for shard_id in shard_ids:
             self._add_first_note(shard_id)
-        self.notes.save()
+        if not all(map(self.notes.is_saved, shard_ids)):
+            self.notes.save()
 
     def _add_first_note(self, shard_id: int) -> None:
         snapshot, note = self._store.latest(), self.notes.find(shard_id)
@@ -89,7 +91,7 @@ class Noting:
 
     def _can_follow(self, snapshot: Snapshot) -> bool:
         """An old cache may be of an earlier epoch than the notes, and restored metadata must be checked first."""
-        if snapshot.cluster is None or snapshot.has_unaccepted_restore or snapshot.unreadable:
+        if snapshot.cluster is None or snapshot.has_unaccepted_restore:
             return False
         is_same_epoch = self._followed is not None and self._followed.position.epoch == snapshot.position.epoch
         is_current = is_same_epoch or self._store.freshness().state is FollowerState.LIVE
@@ -97,7 +99,10 @@ class Noting:
 
     def _follow_groups(self, snapshot: Snapshot) -> None:
         before = self._followed
-        if before is None or before.position.epoch != snapshot.position.epoch:
+        if before is None or (before.position.epoch, before.unreadable) != (
+            snapshot.position.epoch,
+            snapshot.unreadable,
+        ):
             group_ids = find_changed_groups(Tables(), snapshot.tables) | self._held_back
             may_have_ended = {note.shard_id for note in self.notes.list_all()}
         else:
@@ -106,10 +111,13 @@ class Noting:
                 group_ids |= self._held_back
             rows = filter(None, map(before.tables.groups.get, group_ids))
             may_have_ended = {i for value, *_ in rows for i in read_shard_ids(value) if self.notes.find(i)}
+            may_have_ended |= _list_unlisted(before, self._node_id)
         for group_id in group_ids:
             self._held_back.discard(group_id)
             may_have_ended -= self._follow_group(snapshot, group_id)
-        self._end_shards(snapshot, may_have_ended)
+        if not may_hide_shards(snapshot):
+            for shard_id in may_have_ended - _list_unlisted(snapshot, self._node_id):
+                self.notes.change(shard_id, lambda note: note and _end(snapshot, note))
 
     def _follow_group(self, snapshot: Snapshot, group_id: int) -> set[int]:
         """Returns the ids of the live shards that it has looked at."""
@@ -130,21 +138,13 @@ class Noting:
         is_owner = current.owners.includes(self._node_id)
         if note is None:
             return current
-        if _is_ahead(note, current.seen):
+        if _is_ahead(note, current.seen) or not current.owners.serving:  # The last state in which one did says more.
             return None
         if _must_hold_back(snapshot, note.shard_id):  # The same backup may be restored again, or the restore undone.
             return note._replace(is_unsettled=True) if is_owner else None
         followed = current._replace(is_freed=note.is_freed and not is_owner)
         is_same = followed._replace(seen=note.seen) == note and _has_led_to(snapshot, note.seen)
         return None if is_same else followed
-
-    def _end_shards(self, snapshot: Snapshot, shard_ids: Iterable[int]) -> None:
-        """An unlisted shard has not ended, until an operator releases its files."""
-        report = snapshot.file_report(self._node_id)
-        unlisted = {shard_id for each in report.kept_unlisted for shard_id in each.shards} if report else set()
-        for shard_id in shard_ids:
-            if shard_id not in unlisted:
-                self.notes.change(shard_id, lambda note: note and _end(snapshot, note))
 
     def _follow_members(self, snapshot: Snapshot) -> None:
         tables, before = snapshot.tables, self._followed
@@ -153,11 +153,24 @@ class Noting:
 
 
 def list_members(snapshot: Snapshot) -> list[Member]:
-    return [
-        Member(node.id, node.host, node.reports_liveness, find_stored_report(snapshot, node.id) is not None)
-        for node in snapshot.nodes()
-        if node.uses_gate
-    ]
+    return [describe_member(snapshot, node) for node in snapshot.nodes() if node.uses_gate]
+
+
+def describe_member(snapshot: Snapshot, node: Node) -> Member:
+    can_report = find_stored_report(snapshot, node.id) is not None
+    return Member(node.id, node.host, node.reports_liveness, can_report, node.identity_hash.hex())
+
+
+def may_hide_shards(snapshot: Snapshot) -> bool:
+    """Whether a record that cannot be decoded makes shards look as if they did not exist."""
+    kinds = (RecordKind.DATABASE, RecordKind.POLICY, RecordKind.GROUP)
+    return any(parse_key(key)[0] in kinds for key in snapshot.unreadable)
+
+
+def _list_unlisted(snapshot: Snapshot, node_id: int) -> set[int]:
+    """These shards have not ended, until an operator releases their files."""
+    report = snapshot.file_report(node_id)
+    return {shard_id for each in report.kept_unlisted for shard_id in each.shards} if report else set()
 
 
 def _must_hold_back(snapshot: Snapshot, shard_id: int) -> bool:

@@ -7,6 +7,7 @@ import logging
 import threading
 import zlib
 from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
@@ -41,7 +42,8 @@ def read_notes(snapshot: Snapshot, group_id: int, shard_ids: Container[int] | No
     for shard in group.shards:
         if shard_ids is None or shard.id in shard_ids:
             statuses = sorted((o.node_id, o.attempt, o.status or OwnerStatus.ACTIVE.value) for o in shard.owners)
-            notes.append(ShardNote(shard.id, place, _share(Owners(shard.last_attempt, tuple(statuses))), seen))
+            owners = Owners(shard.last_attempt, tuple(statuses), shard.data_losses[-1].time if shard.data_losses else 0)
+            notes.append(ShardNote(shard.id, place, _share(owners), seen))
     return notes
 
 
@@ -72,15 +74,18 @@ class ShardNotes:
         self._find_disk_problem = find_disk_problem
         self._notes: dict[int, ShardNote] = {}
         self._lock = threading.RLock()
-        self._unsaved: list[dict[str, Any]] = []
+        self._unsaved: dict[int | None, bytes] = {}
+        """The lines to append, by shard id. None is for the members."""
         self._lines = 0
-        self._can_append = False
-        """False while the file is missing, or may end with a part of a line."""
         self._last_problem = ""
         self._load()
+        self._allow_growth(len(self._notes))
 
     def find(self, shard_id: int) -> ShardNote | None:
         return self._notes.get(shard_id)
+
+    def is_saved(self, shard_id: int) -> bool:
+        return shard_id not in self._unsaved
 
     def list_all(self) -> list[ShardNote]:
         with self._lock:
@@ -92,13 +97,13 @@ class ShardNotes:
             old = self._notes.get(shard_id)
             if (new := edit(old)) is not None and new != old:
                 self._notes[shard_id] = new
-                self._unsaved.append(_encode(new))
+                self._unsaved[shard_id] = _seal(_encode(new))
 
     def set_members(self, members: Iterable[Member]) -> None:
         with self._lock:
             if (members := tuple(members)) != self.members:
                 self.members = members
-                self._unsaved.append({"members": members})
+                self._unsaved[None] = _seal({"members": members})
 
     def save(self) -> bool:
         """Blocks until the changes survive a power failure. If that fails, it logs why, and keeps them for later."""
@@ -114,31 +119,40 @@ class ShardNotes:
             return not problem
 
     def _write(self) -> str:
-        is_long = self._lines + len(self._unsaved) > len(self._notes) + max(len(self._notes) // 2, _SPARE_LINES)
         try:
-            if is_long or not self._can_append:
-                self._rewrite()
-            else:
-                self._append()
+            self._append()
         except OSError as error:
             return error.strerror or str(error)
+        if self._lines > self._most_lines:
+            self._forget_oldest()
+            with suppress(OSError):  # A full disk has no room for a second file.
+                self._rewrite(self._notes.values())
+            self._allow_growth(self._lines)
         return ""
 
     def _append(self) -> None:
-        self._can_append = False
         if self._path is not None:
-            append_durably(str(self._path), b"".join(map(_seal, self._unsaved)))
-        self._lines, self._can_append = self._lines + len(self._unsaved), True
+            if not self._path.exists():
+                self._rewrite(note for note in self._notes.values() if note.shard_id not in self._unsaved)
+            # The line break ends a line that a crash or a full disk has torn.
+            append_durably(str(self._path), b"\n" + b"\n".join(self._unsaved.values()))
+        self._lines += len(self._unsaved)
 
-    def _rewrite(self) -> None:
+    def _rewrite(self, notes: Iterable[ShardNote]) -> None:
+        head = {"format": NOTES_FORMAT, "forgotten": self.forgotten, "members": self.members}
+        lines = [_seal(head), *(_seal(_encode(note)) for note in notes)]
+        if self._path is not None:
+            replace_file(self._path, b"\n".join(lines))
+        self._lines = len(lines)
+
+    def _allow_growth(self, lines: int) -> None:
+        self._most_lines = lines + max(lines // 2, _SPARE_LINES)
+
+    def _forget_oldest(self) -> None:
         past = sorted(note.shard_id for note in self._notes.values() if note.is_freed or note.ended is not None)
         for shard_id in past[:-MAX_PAST_NOTES]:
             del self._notes[shard_id]
             self.forgotten = max(self.forgotten, shard_id)
-        if self._path is not None:
-            head = {"format": NOTES_FORMAT, "forgotten": self.forgotten, "members": self.members}
-            replace_file(self._path, b"".join(map(_seal, (head, *map(_encode, self._notes.values())))))
-        self._lines, self._can_append = len(self._notes), True
 
     def _load(self) -> None:
         """A note that is lost counts like the files of an earlier release, so the node starts in any case."""
@@ -156,12 +170,11 @@ class ShardNotes:
                 self.members = tuple(Member(*member) for member in fields["members"])
             if "shard" in fields:
                 self._notes[fields["shard"]] = _decode(fields)
-        self._can_append = content.endswith(b"\n")
 
 
 def _seal(fields: dict[str, Any]) -> bytes:
     line = json.dumps(fields, separators=(",", ":")).encode()
-    return b"%08x %s\n" % (zlib.crc32(line), line)
+    return b"%08x %s" % (zlib.crc32(line), line)
 
 
 def _unseal(content: bytes) -> Iterator[dict[str, Any]]:
@@ -179,11 +192,11 @@ def _encode(note: ShardNote) -> dict[str, Any]:
 
 
 def _decode(fields: dict[str, Any]) -> ShardNote:
-    token, statuses = fields.get("owners", (0, ()))
+    token, statuses, lost_at = fields.get("owners", (0, (), 0))
     return ShardNote(
         shard_id=fields["shard"],
         place=Place(*fields["place"]) if "place" in fields else None,
-        owners=_share(Owners(token, tuple(map(tuple, statuses)))) if "owners" in fields else None,
+        owners=_share(Owners(token, tuple(map(tuple, statuses)), lost_at)) if "owners" in fields else None,
         seen=Commit(*fields["seen"]),
         ended=Commit(*fields["ended"]) if "ended" in fields else None,
         is_freed=fields.get("freed", False),

@@ -1,5 +1,6 @@
 """The doubt after a restore of etcd, on bare gates. Unless a test says otherwise, only the nodes' disks remember."""
 
+import shutil
 from contextlib import ExitStack
 from unittest.mock import patch
 
@@ -7,8 +8,10 @@ import pytest
 
 from etcdmeta import admin
 from etcdmeta.backup.restore import restore_backup
-from etcdmeta.commands.damage import AcceptDamage
-from etcdmeta.commands.replication import MarkMissedWrites
+from etcdmeta.commands.damage import AcceptDamage, ReportDamage
+from etcdmeta.commands.doubts import ReportDoubts
+from etcdmeta.commands.leftovers import MarkShardDropped
+from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.errors import ShardUnavailable
 from etcdmeta.model.doubts import list_awaited_nodes
 from etcdmeta.model.durations import DAY
@@ -18,6 +21,7 @@ from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.records import keys
 from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import DeleteRange
+from etcdmeta.replication.gate import find_gate_doubts
 from etcdmeta.replication.reads import ShardFinder
 from etcdmeta.replication.shard_notes import ShardNotes
 from tests.doubt.cluster import Cluster
@@ -257,8 +261,8 @@ def test_a_node_knows_of_deleted_files_after_it_has_forgotten_their_note(make):
     cluster.nodes[1].wait_for()
     cluster.stop(1)
     notes_file = cluster.folder / "disk-1" / "gate.shards"
-    notes_file.write_bytes(notes_file.read_bytes() + b"a torn line, after which the file is written anew")
-    with patch("etcdmeta.replication.shard_notes.MAX_PAST_NOTES", 1):
+    notes_file.write_bytes(notes_file.read_bytes() + b"\na torn line")
+    with patch.multiple("etcdmeta.replication.shard_notes", MAX_PAST_NOTES=1, _SPARE_LINES=0):
         notes = ShardNotes(notes_file)
         notes.set_members([])
         notes.save()
@@ -378,3 +382,124 @@ def test_a_move_awaits_no_node(moved):
 
     assert moved.read(2) == BOTH
     assert moved.find_shards() == [moved.shard]
+
+
+@pytest.mark.long
+def test_a_node_that_returns_with_an_empty_disk_makes_no_owner_complete(moved):
+    moved.restore(moved.backup, 1)
+    shutil.rmtree(moved.folder / "disk-2")
+    (moved.folder / "disk-2").mkdir()
+    moved.nodes[2].points = {}
+
+    moved.start_reporting(2)
+
+    moved.wait_for_damage(1)
+
+
+@pytest.mark.long
+def test_a_shard_that_has_moved_while_it_was_empty_is_not_damaged(make):
+    cluster = make(1)
+    cluster.shard = cluster.store.create_shard_group("d", "", 0).shards[0].id
+    cluster.add_node()
+    backup = cluster.back_up()
+    cluster.stop(1, 2)
+    cluster.move(cluster.shard)
+    for node_id in (1, 2):
+        cluster.start_node(node_id)
+    cluster.restore(backup, 2)
+    cluster.start_reporting(1)
+    cluster.write("new")
+
+    assert cluster.first_answer(1) == {"new"}
+
+
+@pytest.mark.long
+def test_the_pulls_after_a_loss_that_the_restore_has_lost_are_made(moved):
+    backup = moved.back_up()
+    moved.stop(1)
+    moved.nodes[2].gate.report_damage(moved.shard, "a row is missing")
+    moved.nodes[2].points[moved.shard] = {"second"}
+    moved.store.wait_for(lambda now: now.shard(moved.shard).owner(2).damage)
+    moved.store.execute(AcceptDamage(shard_id=moved.shard, node_id=2))
+    moved.store.wait_for(lambda now: not now.shard(moved.shard).owner(2).damage)
+
+    moved.restore(backup, 1, 2)
+
+    assert moved.first_answer(2) == BOTH
+
+
+@pytest.mark.long
+def test_a_record_that_cannot_be_decoded_stops_neither_notes_nor_reports(make):
+    cluster = make(2)
+    cluster.world.put_record(keys.user(77), b"\xff\xff\xff")
+    backup = cluster.back_up()
+    cluster.mark(1, stored_on=2)
+
+    cluster.restore(backup, 1, 2)
+
+    assert cluster.first_answer(1) == BOTH
+
+
+@pytest.mark.long
+def test_a_newer_node_is_awaited_although_the_backup_has_another_at_its_address(make):
+    cluster = make(1)
+    cluster.add_node()
+    backup = cluster.back_up()
+    cluster.stop(2)
+    cluster.remove_node(2)
+    joined = cluster.store.join_node("n2:1", bytes(32))
+    cluster.store.execute_all([SetGateUse(node_id=joined.id, uses_gate=True), ReportDoubts(node_id=joined.id)])
+    cluster.restore(backup, 1)
+
+    cluster.remove_node(2)
+
+    assert list_awaited_nodes(cluster.store.read_consistent()) == [joined.id]
+    assert cluster.store.join_node("n2:1", bytes(32)).id == joined.id
+
+
+@pytest.mark.long
+def test_damage_that_has_healed_since_the_backup_keeps_no_point_away(make):
+    cluster = make(2)
+    cluster.stop(2)
+    cluster.store.execute(ReportDamage(shard_id=cluster.shard, node_id=2, reason="a row was changed"))
+    backup = cluster.back_up()
+    cluster.start_node(2)
+    cluster.wait_status(2, "active", cluster.shard)
+    cluster.mark(1, stored_on=2)
+
+    cluster.restore(backup, 1, 2)
+
+    assert cluster.first_answer(1) == BOTH
+
+
+@pytest.mark.long
+def test_a_drop_of_the_shard_does_not_hide_an_earlier_mark(make):
+    cluster = make(2)
+    backup = cluster.back_up()
+    cluster.mark(1, stored_on=2)
+    cluster.stop(2)
+    cluster.store.fail_owner(cluster.shard, 2, "dropped", force=True)
+    for node_id in (1, 2):
+        cluster.store.cancel_copy(cluster.shard, node_id)
+    cluster.store.execute(MarkShardDropped(shard_id=cluster.shard))
+    cluster.start_node(2)
+    cluster.free_files(2)
+
+    cluster.restore(backup, 1, 2)
+
+    cluster.wait_for_damage(1)
+
+
+@pytest.mark.long
+def test_released_files_stop_no_read_after_the_next_recovery(make):
+    cluster = make(1)
+    backup = cluster.back_up()
+    cluster.write("second", cluster.store.create_shard_group("d", "", 0).shards[0].id)
+    cluster.restore(backup, 1)
+    wait_until(lambda: not find_gate_doubts(cluster.nodes[1].gate).noting.has_open_work, lambda: "it notes nothing")
+    admin.prepare_file_release(cluster.store).run()
+    cluster.stop(1)
+
+    cluster.restore(cluster.back_up(), 1)
+
+    assert cluster.find_shards() == [cluster.shard]

@@ -516,18 +516,20 @@ class Shard(_message.Message):
     def __init__(self, id: _Optional[int] = ..., owners: _Optional[_Iterable[_Union[ShardOwner, _Mapping]]] = ..., last_attempt: _Optional[int] = ..., data_losses: _Optional[_Iterable[_Union[DataLoss, _Mapping]]] = ..., drop_attempt: _Optional[int] = ..., former_owners: _Optional[_Iterable[int]] = ..., named_loss: _Optional[int] = ..., damaged_holders: _Optional[_Iterable[int]] = ..., salvaged_holders: _Optional[_Iterable[int]] = ..., restore_doubt: _Optional[_Union[RestoreDoubt, _Mapping]] = ...) -> None: ...
 
 class RestoreDoubt(_message.Message):
-    __slots__ = ("epoch", "known_epoch", "known_generation", "complete", "freed")
+    __slots__ = ("epoch", "known_epoch", "known_generation", "complete", "freed", "empty")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     KNOWN_EPOCH_FIELD_NUMBER: _ClassVar[int]
     KNOWN_GENERATION_FIELD_NUMBER: _ClassVar[int]
     COMPLETE_FIELD_NUMBER: _ClassVar[int]
     FREED_FIELD_NUMBER: _ClassVar[int]
+    EMPTY_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     known_epoch: int
     known_generation: int
     complete: _containers.RepeatedScalarFieldContainer[int]
     freed: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, epoch: _Optional[int] = ..., known_epoch: _Optional[int] = ..., known_generation: _Optional[int] = ..., complete: _Optional[_Iterable[int]] = ..., freed: _Optional[_Iterable[int]] = ...) -> None: ...
+    empty: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, epoch: _Optional[int] = ..., known_epoch: _Optional[int] = ..., known_generation: _Optional[int] = ..., complete: _Optional[_Iterable[int]] = ..., freed: _Optional[_Iterable[int]] = ..., empty: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class DataLoss(_message.Message):
     __slots__ = ("time", "node_id", "cause")
