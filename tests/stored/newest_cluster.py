@@ -138,7 +138,11 @@ def _restore(store):
     known = {"known_epoch": 7, "known_generation": 9, "known_serving": (_find_other_node(store, shard),)}
     store.execute(DoubtShard(shard_id=1, node_id=shard.owners[0].node_id, epoch=epoch, is_freed=True, **known))
     store.execute(DoubtShard(shard_id=1, node_id=known["known_serving"][0], epoch=epoch, is_empty=True))
-    checked = {"is_checked": True, "unlisted": ((2, "metrics", "autogen", NOW, NOW + DAY, (900, 901)),)}
+    checked = {
+        "is_checked": True,
+        "unnoted": (901,),
+        "unlisted": ((2, "metrics", "autogen", NOW, NOW + DAY, (900, 901)),),
+    }
     store.execute(ReportFiles(node_id=1, epoch=epoch, shards=(1, 900, 901), kept=(900, 901), **checked))
     store.release_files(1, [901])
     # Only a report of about 100,000 shards is packed, so the limit is lowered.
