@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 
-from etcdmeta.copies import transfer_calls
+from etcdmeta.copies import holder_pulling
 from etcdmeta.model.entities import ShardGroup
 from tests.points_campaign.clients import Outcome
 from tests.points_campaign.questions import Selection, parse_point
@@ -29,7 +29,7 @@ class RestoreChecker(ClientChecker):
         """That of the last restore, if it has lost no change."""
         cluster.etcd.observers.append(self._note_groups)
         observe(RowsOnDisk, "drop", self._note_removal)
-        observe(transfer_calls, "pull_from_holder", self._check_pull)
+        observe(holder_pulling, "pull_from_holder", self._check_pull)
 
     # --- The points
 

@@ -5,6 +5,7 @@ import threading
 import time
 from contextlib import ExitStack
 
+from etcdmeta.model.doubts import list_awaited_nodes
 from etcdmeta.model.durations import HOUR
 from tests.points_campaign.clients import Outcome
 from tests.simulation.clients import Client
@@ -169,10 +170,9 @@ class Restores:
     def _lose_and_restore(self, dice, snapshot, backup):
         match dice.choice(("recover", "accept-restore", "restore")):
             case "recover":
-                has_snapshot = dice.random() < 0.4
-                last = self._lose(dice, snapshot if has_snapshot else None)
+                last = self._lose(dice, snapshot if dice.random() < 0.4 else None)
                 state = self.operator.recover(with_cache_files=dice.random() < 0.5)
-                if state and not has_snapshot and state.snapshot.generation_record == last.generation_record:
+                if state and state.snapshot.generation_record == last.generation_record:
                     self._expect_no_transfer(last)
             case "accept-restore":
                 self._lose(dice, snapshot)
@@ -191,7 +191,8 @@ class Restores:
 
     def _expect_no_transfer(self, last):
         """An earlier restore may have left work to do."""
-        if self._checker.figures["restores"] == 1:
+        owners = [owner for group in last.groups() for shard in group.shards for owner in shard.owners]
+        if not (list_awaited_nodes(last) or last.is_held or any(owner.holders for owner in owners)):
             self._stage.note("the restore has lost no change")
             self._checker.figures["complete restores"] += 1
             self._checker.epoch_without_loss = self._cluster.snapshot.position.epoch
