@@ -168,6 +168,7 @@ def _print_totals(totals):
         "restores of etcd": totals["restores"],
         "those that lost no change": totals["complete restores"],
         "pulls after them": totals["pulls after restores"],
+        "reads that were excused": totals["excused reads"],
         "files adopted": totals["adopted files"],
         "pushes that checked files": totals["pushes by files"],
         "steps of threads": totals["steps"],
