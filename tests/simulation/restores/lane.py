@@ -55,7 +55,7 @@ class Restores:
                 until_loss.close()
             if may_join and dice.random() < 0.7:
                 self._let_join()
-            self._change(dice, until_loss, dice.randint(1, 4))
+            self._change(dice, until_loss, dice.randint(2, 5))
             self._begin_outages(dice)
             if dice.random() < 0.1:
                 self._move_to_new_etcd(dice)
@@ -103,7 +103,7 @@ class Restores:
         scene.write()
 
     def _mark(self, scene, dice):
-        if dice.random() < 0.7:
+        if dice.random() < 0.85:
             scene.hold_catch_ups()
         scene.fail_write()
         scene.write()
@@ -169,7 +169,7 @@ class Restores:
         self._is_unsettled.set()
 
     def _lose_and_restore(self, dice, snapshot, backup):
-        match dice.choice(("recover", "accept-restore", "restore")):
+        match dice.choice(("recover", *2 * ("accept-restore", "restore"))):
             case "recover":
                 last = self._lose(dice, snapshot if dice.random() < 0.4 else None)
                 state = self.operator.recover(with_cache_files=dice.random() < 0.5)
