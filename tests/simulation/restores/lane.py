@@ -5,6 +5,7 @@ import threading
 import time
 from contextlib import ExitStack
 
+from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
 from etcdmeta.model.doubts import list_awaited_nodes
 from etcdmeta.model.durations import HOUR
 from tests.points_campaign.clients import Outcome
@@ -36,7 +37,6 @@ class Restores:
     def play(self, dice):
         """After the last restore, it leaves the cluster as it is."""
         end = time.monotonic() + self._seconds
-        self._write_own_group(dice, self._own_days[0])
         spawn("readers", self._keep_reading, dice)
         self._play_round(dice, may_join=True)
         while time.monotonic() < end and wait_briefly(lambda: not self.find_failing_reads()):
@@ -47,6 +47,7 @@ class Restores:
             outage.join()
 
     def _play_round(self, dice, may_join):
+        self._write_own_group(dice, self._own_days[0])
         with ExitStack() as until_loss:
             self._change(dice, until_loss, dice.choice((0, 0, 1)))
             snapshot, backup = self._etcd.take_snapshot(), self.operator.back_up()
@@ -85,7 +86,7 @@ class Restores:
     # --- What the restore will lose
 
     def _change(self, dice, until_loss, count):
-        steps = (*2 * [self._move, self._mark], self._create_group, self._delete_group, self._delete_points)
+        steps = (*2 * [self._move, self._mark, self._delete_group], self._create_group, self._delete_points)
         for step in dice.choices(steps, k=count):
             shards = [shard for shard in self._cluster.list_shards() if self._checker.list_required(shard.id)]
             shard = dice.choice(shards)
@@ -123,6 +124,10 @@ class Restores:
         ]:
             group = dice.choice(groups)
             self.operator.delete_group(group)
+            if self._stage.nodes[0].grace < DEFAULT_GRACE_SECONDS:
+                copies = [copy for shard in group.shards for copy in self._cluster.list_copies(shard.id) if copy.rows]
+                enough = dice.choice((any, all, all))
+                wait_briefly(lambda: enough(not copy.rows for copy in copies))
             if dice.random() < 0.3:
                 time.sleep(1)
                 self._write_own_group(dice, group.start // GROUP_DURATION)
