@@ -5,6 +5,7 @@ from operator import attrgetter
 
 from etcdmeta.cache.state import FollowerState
 from etcdmeta.dataplane.storage.turns import Purpose
+from etcdmeta.model.restore_doubts import FILES_GONE
 from etcdmeta.node.storage.shard_state import Presence, ShardState
 from etcdmeta.replication.gate import _EXCLUSIVE, OLD_DISK, _is_pull, _Use
 from tests.simulation.digests import DigestInvariant
@@ -64,6 +65,8 @@ class Invariants:
                 assert not is_outdated, f"shard {shard_id} was exported, and takes a write that misses the new copy"
         for shard_id, reason in gate.damaged_shards().items():
             if reason == OLD_DISK and self._node.has_had_older_image:
+                continue
+            if reason == FILES_GONE:  # If that is wrong, reads of the shard keep failing.
                 continue
             assert shard_id in self._node.injured_shards, f"shard {shard_id} is intact, but counts as damaged: {reason}"
 

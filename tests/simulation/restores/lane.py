@@ -124,7 +124,8 @@ class Restores:
         ]:
             group = dice.choice(groups)
             self.operator.delete_group(group)
-            if self._stage.nodes[0].grace < DEFAULT_GRACE_SECONDS:
+            if self._stage.nodes[0].grace < DEFAULT_GRACE_SECONDS and not self._cluster.snapshot.is_held:
+                self.operator.prune_groups()
                 copies = [copy for shard in group.shards for copy in self._cluster.list_copies(shard.id) if copy.rows]
                 enough = dice.choice((any, all, all))
                 wait_briefly(lambda: enough(not copy.rows for copy in copies))

@@ -13,9 +13,11 @@ from etcdmeta.backup.recover import plan_recovery, recover_cluster
 from etcdmeta.backup.restore import restore_backup
 from etcdmeta.backup.sources import RecoverySource, SavedState, read_source
 from etcdmeta.cache.diff import list_records
+from etcdmeta.model.durations import SECOND
 from etcdmeta.model.files_after_restore_rules import kept_files
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import KeyValue
+from tests.points_campaign.moves import as_operator
 from tests.points_campaign.stage import Finding
 from tests.simulation.world.disk import Disk
 from tests.simulation.world.etcd import EtcdClient
@@ -141,6 +143,11 @@ class RestoringOperator:
         self._checker.give_up([shard.id for shard in group.shards])
         shards = " and ".join(f"shard {shard.id}" for shard in group.shards)
         self._insist(f"group delete, for {shards}", lambda store: store.delete_shard_group(group.id))
+
+    def prune_groups(self):
+        """Until then, the owners of a deleted group keep its files."""
+        with as_operator(self._stage):
+            self._stage.store.prune_shard_groups(time.time_ns() + SECOND)
 
     def release(self):
         """Ends the hold, and gives up what is gone or unlisted."""
