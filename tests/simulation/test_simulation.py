@@ -100,6 +100,13 @@ def test_pulls_alone_make_a_loss_good(run):
     assert re.search("without all pushes +1 .*losses of a last copy +[1-9]", result.stdout, re.DOTALL)
 
 
+def test_reads_are_complete_after_a_restore(run):
+    """The seeds of CI end before the turn of this theme, too."""
+    result = run("scripts/simulate --seed 305 --seconds 2 --nodes 3 --replicas 2 --only restore")
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert re.search("restores of etcd +[1-9]", result.stdout)
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize(("mistake", "events", "finding"), PLANTED)
 def test_a_planted_mistake_is_found(run, mistake, events, finding):
