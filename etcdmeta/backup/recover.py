@@ -21,6 +21,7 @@ from etcdmeta.backup.target import RestoreTarget
 from etcdmeta.consensus.base import Strategy
 from etcdmeta.errors import AccessRefused, Fenced, InvalidInput, NotFound, Refused
 from etcdmeta.model.epochs import KnownHistory, check_id_margin
+from etcdmeta.model.names import list_some, pluralize
 from etcdmeta.model.times import format_time
 from etcdmeta.records import keys
 from etcdmeta.records.keys import Keyspace
@@ -145,7 +146,7 @@ def plan_recovery(
         skipped_ids=count_skipped_ids(backup, state.snapshot, known, id_margin),
         need_password=need_password,
         have_old_password=[name for name in need_password if name in all_hashes],
-        warnings=_list_warnings(sources, state, ancestors, reached),
+        warnings=[*_list_warnings(sources, state, ancestors, reached), *_warn_of_unlisted_shards(replaced, state)],
     )
 
 
@@ -364,6 +365,7 @@ def _find_refusal(candidates: Sequence[SavedState], stored: SavedState | None, k
             f"there is nothing to recover: etcd has the newest metadata of cluster {name!r}",
             value=name,
             rule="a healthy cluster is not replaced",
+            remedy="to take back a restore, name an earlier source with --choose" if stored.cluster.epochs else None,
         )
     if stored is not None and not stored.cluster.read_only:
         return Refused(
@@ -504,3 +506,16 @@ def _list_warnings(
             "unless an agent or a file that has them is added"
         )
     return warnings
+
+
+def _warn_of_unlisted_shards(replaced: SavedState | None, state: SavedState) -> list[str]:
+    """A restore that is taken back may have been followed by new shards."""
+    if replaced is None or replaced.cluster.cluster_id != state.cluster.cluster_id or state.contains(replaced):
+        return []
+    lost = sorted(set(replaced.snapshot.tables.shards).difference(state.snapshot.tables.shards))
+    if not lost:
+        return []
+    return [
+        f"the chosen source lacks {pluralize(len(lost), 'shard')} that etcd has: {list_some(lost)}; "
+        "reads of their time will fail until you release their files, so save their points first"
+    ]

@@ -294,6 +294,21 @@ def test_writes_to_a_restored_etcd_are_a_fork(etcd_cluster_factory, tmp_path):
             assert store.add_node("new:8088").id == count + 1
 
 
+def test_taking_back_a_restore_names_the_shards_that_were_created_since(lost, tmp_path):
+    backup, _, newest, _ = lost
+    recover(strategy := LocalStrategy(etcd := LocalCluster()), [backup], tmp_path)
+    with open_store(etcd) as store:
+        store.create_database("since", shards_per_group=1)
+        (shard,) = store.create_shard_group("since", "", 0).shards
+    block_writes(etcd)
+
+    unchosen = plan_recovery(strategy, KEYSPACE, [newest])
+    chosen = plan_recovery(strategy, KEYSPACE, [newest], choose=newest.name)
+
+    assert "--choose" in unchosen.refusal.remedy
+    assert f"the chosen source lacks 1 shard that etcd has: {shard.id};" in chosen.warnings[-1]
+
+
 def test_bad_input_changes_nothing(lost, tmp_path):
     strategy, newest = LocalStrategy(LocalCluster()), lost[2]
     with pytest.raises(Refused, match="no agent and no file"):
