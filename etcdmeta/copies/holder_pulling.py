@@ -103,7 +103,10 @@ class HolderPulling(NodeJob):
                     self._doubts.uncommitted.discard(pull)
 
     def _report_shortfall(self, shard_id: int) -> None:
+        """`ExpiredShardCheck` has a better reason for the damage of a shard that was deleted for its size."""
         context, snapshot = self._context, self._context.store.latest()
+        if context.expired_shards is not None and context.expired_shards.has(shard_id):
+            return
         _, shard = find_live_shard(snapshot, shard_id) or (None, None)
         owner = None if shard is None else shard.owner(context.node_id)
         if shard is not None and owner is not None and find_shortfall(snapshot, shard, owner):

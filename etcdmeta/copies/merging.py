@@ -14,6 +14,7 @@ from etcdmeta.model.merge_status import merge_status, needs_hold
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.seconds import check_optional_seconds, check_seconds
 from etcdmeta.store import MetaStore
+from etcdmeta.store.preparation import before_commit
 
 PATIENCE_SECONDS = 30.0
 _PATIENCE_PER_PULL = 120
@@ -61,7 +62,8 @@ def merge_copies(
 
 
 def _hold_if_needed(store: MetaStore) -> None:
-    snapshot = store.read_consistent()
+    with before_commit():
+        snapshot = store.read_consistent()
     epoch = require_mergeable(snapshot)
     if needs_hold(snapshot):
         store.execute(HoldCluster(epoch=epoch))

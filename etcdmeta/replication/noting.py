@@ -99,10 +99,7 @@ class Noting:
 
     def _follow_groups(self, snapshot: Snapshot) -> None:
         before = self._followed
-        if before is None or (before.position.epoch, before.unreadable) != (
-            snapshot.position.epoch,
-            snapshot.unreadable,
-        ):
+        if before is None or not _is_comparable(before, snapshot):
             group_ids = find_changed_groups(Tables(), snapshot.tables) | self._held_back
             may_have_ended = {note.shard_id for note in self.notes.list_all()}
         else:
@@ -165,6 +162,11 @@ def may_hide_shards(snapshot: Snapshot) -> bool:
     """Whether a record that cannot be decoded makes shards look as if they did not exist."""
     kinds = (RecordKind.DATABASE, RecordKind.POLICY, RecordKind.GROUP)
     return any(parse_key(key)[0] in kinds for key in snapshot.unreadable)
+
+
+def _is_comparable(before: Snapshot, now: Snapshot) -> bool:
+    """Whether the groups that differ are all that can change a note."""
+    return before.position.epoch == now.position.epoch and before.unreadable == now.unreadable
 
 
 def _list_unlisted(snapshot: Snapshot, node_id: int) -> set[int]:

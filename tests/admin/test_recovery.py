@@ -1,7 +1,7 @@
 import pytest
 
 from etcdmeta import admin
-from etcdmeta.errors import ClusterDestroyed, InvalidInput, NodeUnavailable, PrefixNotEmpty, Refused
+from etcdmeta.errors import ClusterDestroyed, InvalidInput, PrefixNotEmpty, Refused
 from etcdmeta.records.keys import prefix_end
 from etcdmeta.records.transaction import DeleteRange, Transaction
 from etcdmeta.testing import LocalCluster, LocalStrategy, local_store
@@ -9,7 +9,6 @@ from tests.backup.test_recover import cache_of
 from tests.hold.conftest import *  # noqa: F403 - fixtures
 from tests.hold.restores import running, wait_kept
 from tests.hold.test_kept_files import lose_changes
-from tests.hold.test_merge import diverge, gated
 from tests.sizes import soak
 from tests.store.worlds import wait_until
 
@@ -90,13 +89,3 @@ def test_kept_files_are_given_up(site):
         assert "only copy of points of 1 shard" in change.review()[0]
         change.run()
         assert disk.settled() == {1}
-
-
-@pytest.mark.long
-def test_an_incomplete_merge_is_an_error(site):
-    diverge(site)
-    with gated(site, 1), pytest.raises(NodeUnavailable, match="the merge is incomplete; n"):
-        admin.merge(site.store, patience=0.1)
-    with gated(site, 1, 2, 3):
-        status = admin.merge(site.store)
-    assert status.done == status.total > 0

@@ -17,6 +17,8 @@ from etcdmeta import Job, MetaStore, admin
 from etcdmeta.agent import Agent, AgentConfig
 from etcdmeta.agent.times import AgentTimes
 from etcdmeta.commands.damage import CountStart, ReportDamage
+from etcdmeta.commands.doubts import ReportDoubts
+from etcdmeta.commands.hold import ReportFiles
 from etcdmeta.commands.job import PauseJob
 from etcdmeta.commands.leftovers import ReportLeftovers
 from etcdmeta.commands.node_maintenance import StartMaintenance
@@ -212,6 +214,23 @@ def accept_restore(scene: Scene) -> None:
     restore_etcd(scene)
     scene.store.accept_restore()
     scene.monitor.store.wait_for(lambda snapshot: not snapshot.has_unaccepted_restore, TIMEOUT)
+
+
+def await_report(scene: Scene) -> None:
+    scene.create()
+    scene.store.execute_all([SetGateUse(node_id=3, uses_gate=True), ReportDoubts(node_id=3)])
+    scene.store.accept_restore()
+    scene.store.release_cluster()
+
+
+def keep_unlisted_files(scene: Scene) -> None:
+    scene.create()
+    scene.store.accept_restore()
+    scene.store.release_cluster()
+    files = {"kept": (900,), "is_checked": True, "unlisted": ((0, "metrics", "autogen", 0, DAY, (900,)),)}
+    epoch = scene.store.snapshot().position.epoch
+    others = [ReportFiles(node_id=node_id, epoch=epoch, is_checked=True) for node_id in (1, 2)]
+    scene.store.execute_all([*others, ReportFiles(node_id=3, epoch=epoch, **files)])
 
 
 def kill_etcd(scene: Scene, members: int = 1) -> None:

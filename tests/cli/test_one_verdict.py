@@ -125,6 +125,8 @@ FURTHER_ROWS = [
     Row("other-etcd", WARNING, reporting(3, other_etcd=OtherEtcdReport()), "on two etcds", has_way_out=True),
     Row("old-release", WARNING, reporting(3, version="0.6.0"), "n3 (etcdmeta 0.6.0)", **ALWAYS),
     Row("held", WARNING, do.accept_restore, "held after a restore", ["files-kept"], **ALWAYS),
+    Row("files-unreported", CRITICAL, do.await_report, "files of n3 are reported", ["shards-unavailable"], **ALWAYS),
+    Row("unlisted-files", CRITICAL, do.keep_unlisted_files, "files on n3", ["files-kept"], **ALWAYS),
     Row("requests-fail", CRITICAL, reporting(3, problems=(WRITES_FAIL,)), "writes keep failing on n3"),
 
     Row("no-answer", WARNING, do.give_no_answer, "no answer to writes: n2", ["catching-up"]),
