@@ -343,6 +343,8 @@ class Gate:
     def _check_doubt(self, snapshot: Snapshot, use: _Use, ticket: Ticket, arrived_at: float) -> Step | None:
         """Returns what must happen first. Raises `ShardUnavailable` if the copy is in doubt."""
         doubts, shard_id = self._doubts, ticket.shard_id
+        if use is _Use.WRITE and not doubts.has_noted_owners(ticket):
+            return partial(doubts.note_owners, ticket)
         if use is _Use.WRITE:
             return None if doubts.is_noted(shard_id) else lambda _timeout: doubts.note_write(shard_id)
         if use in _EXCLUSIVE or _is_merge(snapshot, use, ticket):

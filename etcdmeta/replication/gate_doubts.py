@@ -60,6 +60,8 @@ class GateDoubts:
         self._notes = WriteNotes(Path(file.path))
         shard_notes = ShardNotes(file.path.with_name(f"{file.path.name}.shards"), file.find_disk_problem)
         self.noting = Noting(store, node_id, shard_notes)
+        self._owners_noted_at: dict[int, tuple[int, int]] = {}
+        """By shard id, the epoch and the revision of the last ticket for which its owners were noted."""
         self._disk = MissingDiskCheck(file.find_disk_problem, None)
         doubt_from, noted_from = file.times
         if noted_from is None:  # 0.7.0 has written the file, and keeps no notes.
@@ -78,6 +80,16 @@ class GateDoubts:
     def is_noted(self, shard_id: int) -> bool:
         """Whether a write may begin without `note_write`. Does not block."""
         return self._notes.covers(shard_id, self._now())
+
+    def has_noted_owners(self, ticket: Ticket) -> bool:
+        """Whether a write may begin without `note_owners`. Does not block."""
+        epoch, revision = self._owners_noted_at.get(ticket.shard_id, (0, 0))
+        return epoch == ticket.epoch and revision >= ticket.revision
+
+    def note_owners(self, ticket: Ticket, _timeout: float) -> None:
+        """A step of a write. The node's snapshot has reached the ticket, so the note has all that the router knows."""
+        self.noting.note_owned(ticket.shard_id)
+        self._owners_noted_at[ticket.shard_id] = ticket.epoch, ticket.revision
 
     def find_refusal(self, snapshot: Snapshot, ticket: Ticket, *, is_export: bool) -> ShardUnavailable | None:
         """Why the node must not answer a read or an export of a shard that it owns. Does not block."""
@@ -180,6 +192,7 @@ class GateDoubts:
 
     def forget(self, shard_id: int) -> None:
         """The shard's files were deleted. A note that stays does no harm."""
+        self._owners_noted_at.pop(shard_id, None)
         with suppress(OSError):
             self._notes.remove(shard_id)
 
@@ -203,7 +216,6 @@ class GateDoubts:
     def note_write(self, shard_id: int) -> None:
         now = self._now()
         self._disk.require_disk()
-        self.noting.note_owned(shard_id)
         try:
             self._notes.add(shard_id, now)
         except OSError:

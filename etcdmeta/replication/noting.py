@@ -47,20 +47,26 @@ class Noting:
         """The groups with notes that are later than the metadata."""
 
     def note_owned(self, *shard_ids: int) -> None:
-        """Before the node stores points of these shards. Older files stay without a note until they are checked."""
-        for shard_id in shard_ids:
-            self._add_first_note(shard_id)
+        """Before the node stores points of these shards, which other owners may no longer get."""
+        snapshot = self._store.latest()
+        for current in filter(None, (read_note(snapshot, shard_id) for shard_id in shard_ids)):
+            if self._can_note(snapshot, current.shard_id):
+                self.notes.change(current.shard_id, partial(self._follow_shard, snapshot, current))
         if not all(map(self.notes.is_saved, shard_ids)):
             self.notes.save()
 
-    def _add_first_note(self, shard_id: int) -> None:
-        snapshot, note = self._store.latest(), self.notes.find(shard_id)
-        if (note is None or note.is_freed) and (current := read_note(snapshot, shard_id)) is not None:
-            start = snapshot.cluster.epoch_start if snapshot.cluster else None
-            is_new = start is not None and 0 < start.highest_shard < shard_id
-            is_first = note is None and (is_new or not is_check_due(snapshot, self._node_id))
-            if is_first or self._can_follow(snapshot):
-                self.notes.change(shard_id, partial(self._follow_shard, snapshot, current))
+    def _can_note(self, snapshot: Snapshot, shard_id: int) -> bool:
+        """Like `_can_follow`. But no note is harmed by a later state of its own epoch, or if there is none yet.
+
+        Files from before a restore stay without a note until they are checked.
+        """
+        cluster, note = snapshot.cluster, self.notes.find(shard_id)
+        if cluster is None or snapshot.has_unaccepted_restore:
+            return False
+        if note is not None:
+            return note.seen.epoch == cluster.epoch or self._can_follow(snapshot)
+        is_new = cluster.epoch_start is not None and 0 < cluster.epoch_start.highest_shard < shard_id
+        return is_new or not is_check_due(snapshot, self._node_id)
 
     def note_freed(self, shard_id: int) -> bool:
         """Before the node deletes the files of a shard. Returns whether the note is saved."""

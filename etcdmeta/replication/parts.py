@@ -52,6 +52,18 @@ class Part(Generic[P]):
         before = self.route.shard.owner(owner.node_id) if isinstance(self.route, Route) else None
         return owner.serves and before is not None and not before.serves
 
+    def choose_witness(self, route: Route) -> ShardOwner | None:
+        """The owner that must get the points again, if an owner that lacks them has left the write set since.
+
+        The new ticket makes its gate note that change. Otherwise a restore of etcd could undo the mark unnoticed.
+        """
+        if not isinstance(self.route, Route):
+            return None
+        remaining = {owner.node_id for owner in route.write_set}
+        if all(owner.node_id in remaining or self.is_stored_on(owner) for owner in self.route.write_set):
+            return None
+        return max(route.shard.serving_owners(), key=self.is_stored_on, default=None)
+
     def note_who_is_behind(self) -> None:
         """Begins the clock of each send that enough serving owners are ahead of."""
         if not isinstance(self.route, Route):

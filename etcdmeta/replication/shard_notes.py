@@ -21,7 +21,7 @@ from etcdmeta.records.group_parts import keep_shards
 
 log = logging.getLogger("etcdmeta.replication")
 
-NOTES_FORMAT: Final = "etcdmeta shard notes 1"
+NOTES_FORMAT: Final = "etcdmeta notes 1"
 MAX_PAST_NOTES: Final = 10_000
 """How many notes a node keeps of shards that have ended, or whose files it has deleted."""
 _SPARE_LINES: Final = 1_000

@@ -151,10 +151,11 @@ class Write(Generic[P]):
             return
         if not isinstance(earlier.route, Route):
             owners = self._without_absent(part, route, owners)
+        witness = earlier.choose_witness(route)
         for owner in owners:
             to = make_destination(self._snapshot, route.group, route.shard, owner.node_id)
             send = earlier.sends.get(owner.node_id)
-            if send is None or not send.counts_for(to) or earlier.has_begun_to_serve(owner):
+            if send is None or not send.counts_for(to) or earlier.has_begun_to_serve(owner) or owner == witness:
                 send = Send(to, part.points, clock.monotonic())
                 yield send
             part.sends[owner.node_id] = send

@@ -23,8 +23,10 @@ from etcdmeta.records.codec import encode_record
 from etcdmeta.records.transaction import DeleteRange
 from etcdmeta.replication.gate import find_gate_doubts
 from etcdmeta.replication.reads import ShardFinder
+from etcdmeta.replication.router import Router
 from etcdmeta.replication.shard_notes import ShardNotes
 from tests.doubt.cluster import Cluster
+from tests.replication.database import Point
 from tests.rigs.waiting import TIMEOUT, wait_until
 from tests.store.worlds import etcd_world
 
@@ -127,6 +129,21 @@ def test_an_owner_whose_mark_was_lost_answers_only_after_its_pull(make):
     cluster.start_reporting(2)
     assert cluster.first_answer(1) == BOTH
     assert cluster.find_shards() == [cluster.shard]
+
+
+def test_a_mark_is_noted_before_the_write_that_has_caused_it_is_acknowledged(make):
+    cluster = make(2)
+    backup = cluster.back_up()
+    cluster.stop(1)
+    cluster.nodes[1].error = ConnectionRefusedError()
+    router = Router(cluster.store, lambda to, points: cluster.nodes[to.node_id].receive(to.ticket, {"second"}))
+
+    with patch("etcdmeta.replication.noting.Noting.follow"), router:  # The node is killed before its job runs.
+        router.write("d", "", [Point(cluster.store.latest().group_of_shard(cluster.shard).start, "m")])
+        cluster.stop(2)
+    cluster.restore(backup, 1, 2)
+
+    assert cluster.first_answer(1) == BOTH
 
 
 def test_an_owner_that_has_freed_its_files_gets_them_back(moved):

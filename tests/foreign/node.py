@@ -328,7 +328,10 @@ class Node:
 
     def begin_send(self, used, group, shard, owner, rows, write):
         """A send of an earlier round counts if it has the same token, and has not failed."""
-        key = used.version.epoch, shard.id, shard.token, owner.node_id, rows
+        # The first serving owner gets the points again if the write set has changed.
+        first = next((each for each in self.write_set(shard) if each.serves), None)
+        witnessed = tuple(each.node_id for each in self.write_set(shard)) if owner == first else ()
+        key = used.version.epoch, shard.id, shard.token, owner.node_id, rows, witnessed
         send = write.sends.get(key)
         if send is None or (send.answer.done() and not send.is_stored) or self.may_be_lost(send):
             ticket = used.ticket(group, shard, owner.node_id)

@@ -111,7 +111,7 @@ def test_screens_say_which_files_stay_and_why(site, monkeypatch):
         [],
         ["1", "2", "90"],
     )
-    assert site.run("cluster", "files", "-o", "csv").lines[1] == '1,n1:1,,,,"1,2,90,91,92,93"'
+    assert site.run("cluster", "files", "-o", "csv").lines[1] == '1,n1:1,,,,"1,2,90,91,92,93",'
     warning = "leftover files of shard 1 stay on n1, because they cannot be handed over: node 2 is down"
     for command in (["health"], ["shard", "status"]):
         assert warning in site.run(*command, code=10).out

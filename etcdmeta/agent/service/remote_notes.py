@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
-from etcdmeta.cache.stored_owners import diff_owners
+from etcdmeta.model.changed_groups import find_changed_groups
 from etcdmeta.model.tables import Tables
 from etcdmeta.replication.noting import Noting
 from etcdmeta.replication.shard_notes import ShardNotes
@@ -30,10 +30,11 @@ class RemoteNotes:
             return self._noting
 
     def note_new_shards(self) -> None:
-        """The agent sees no write. So it notes each shard before it sends a map that lets the database take one."""
+        """The agent sees no write. So it notes the owners of a shard before it sends a map that has them."""
         with self._lock:
-            tables = self._store.latest().tables
-            changes = diff_owners(self._noted, tables, self._node_id)
-            if owned := [change.shard_id for change in changes if change.after is not None]:
+            snapshot = self._store.latest()
+            tables = snapshot.tables
+            rows = filter(None, map(tables.groups.get, find_changed_groups(self._noted, tables)))
+            if owned := [shard_id for row in rows for shard_id in snapshot.find_owned_shards(row, self._node_id)]:
                 self.load().note_owned(*owned)
             self._noted = tables

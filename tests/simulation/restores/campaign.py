@@ -18,7 +18,6 @@ class RestoreCampaign(Campaign):
     def _install_checks(self):
         self._operator = Operator(self.stage, self._cluster, pushes=None)
         self._moments.aim = self._aim
-        self.checker.lost_marks.may_be_late = self._lanes != [RESTORE]
         self._waiting = []
         if self._replicas != "late" and self._make_dice("join").random() < 0.3:
             self._waiting.append((self._nodes.pop(), self._clients.pop()))

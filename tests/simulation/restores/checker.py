@@ -3,7 +3,6 @@
 from collections import defaultdict
 
 from etcdmeta.copies import holder_pulling
-from etcdmeta.demo.census import assign_points
 from etcdmeta.model.entities import ShardGroup
 from tests.points_campaign.clients import Outcome
 from tests.points_campaign.questions import Selection, parse_point
@@ -11,7 +10,6 @@ from tests.simulation.client_checker import ClientChecker
 from tests.simulation.clients import to_line
 from tests.simulation.listings import GROUP_DURATION
 from tests.simulation.probes import observe, require
-from tests.simulation.restores.lost_marks import LostMarks
 from tests.simulation.world.storage import RowsOnDisk
 
 
@@ -25,10 +23,8 @@ class RestoreChecker(ClientChecker):
         super().__init__(trace, min_copies)
         self._cluster = cluster
         self._points_of_shard, self._day_of_shard = defaultdict(set), {}
-        self._group_of_shard = {}
         self._given_up, self._gone = set(), set()
         """The ids of the shards that the operator has given up, and those of them that a node has deleted since."""
-        self.lost_marks = LostMarks(cluster)
         self.epoch_without_loss = None
         """That of the last restore, if it has lost no change."""
         cluster.etcd.observers.append(self._note_groups)
@@ -63,7 +59,6 @@ class RestoreChecker(ClientChecker):
     def _note_groups(self, changes):
         for group in (change.after for change in changes if isinstance(change.after, ShardGroup)):
             for shard in group.shards:
-                self._group_of_shard[shard.id] = group
                 day = self._day_of_shard.setdefault(shard.id, group.start // GROUP_DURATION)
                 require(day == group.start // GROUP_DURATION, f"the id of shard {shard.id} is used a second time")
 
@@ -81,18 +76,10 @@ class RestoreChecker(ClientChecker):
         if answer.outcome is Outcome.OK and node.is_ready:
             for shard_id in sorted(before & _list_shards(node.snapshot) & self._given_up):
                 lacking = expected.intersection(self._points_of_shard[shard_id]).difference(answer.text.splitlines())
-                lacking -= self._find_excused(lacking, None)
                 if lacking and self._day_of_shard[shard_id] == day:
                     read = f"a read of shard {shard_id} through {client.name}, which a restore has brought back,"
                     self.findings.append(f"{read} lacks {len(lacking)} points, such as: {min(lacking)}")
         return answer
-
-    def _find_excused(self, points, _began):
-        """Those of each shard with a mark that nobody knows: the marked owner passes for complete."""
-        excused = set()
-        for copy in self.lost_marks.list_unknown() if points else ():
-            excused |= assign_points(points, [self._group_of_shard[copy.shard_id]])[copy.shard_id,]
-        return excused
 
     def list_unlisted(self):
         """The shards that etcd does not know, and of which a node has files."""
@@ -121,7 +108,7 @@ class RestoreChecker(ClientChecker):
                 stored = set(map(to_line, copy.rows.values()))
                 self._check_sent(stored - self._sent, copy)
                 lacking = self._points_of_shard[shard.id] - stored
-                if lacking := lacking - self._find_excused(lacking, None):
+                if lacking:
                     self.findings.append(f"an acknowledged point is missing in {copy}: {min(lacking)}")
 
     def find_remains(self):

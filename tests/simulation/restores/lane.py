@@ -171,7 +171,6 @@ class Restores:
 
     def _begin_to_watch(self):
         self._checker.epoch_without_loss = None
-        self._checker.lost_marks.note_loss()
         self._is_unsettled.set()
 
     def _lose_and_restore(self, dice, snapshot, backup):
