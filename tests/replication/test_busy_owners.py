@@ -66,7 +66,7 @@ def test_running_send_outlasts_the_rounds_of_a_failing_owner(db):
     calls, has_failed_twice = Counter(), threading.Event()
 
     def send(to, points):
-        calls[to.node_id] += 1
+        calls[to.node_id if db.store.latest().shard(1).owner(2).serves else "after the mark"] += 1
         if to.node_id == 2:
             if calls[2] == 2:
                 has_failed_twice.set()
@@ -75,7 +75,7 @@ def test_running_send_outlasts_the_rounds_of_a_failing_owner(db):
         db.send(to, points)
 
     db.write(db.make_router(send=send))
-    assert (calls[1], db.statuses()) == (1, {1: "active", 2: "catching up"})
+    assert (calls[1], calls["after the mark"], db.statuses()) == (1, 1, {1: "active", 2: "catching up"})
     db.check()
 
 
