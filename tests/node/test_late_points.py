@@ -49,7 +49,7 @@ def catch_up_on(scene, points):
     """The second owner misses these points. It makes no digest afterwards, and so has only those that it has kept."""
     wait_for_digests([node.storage.folder for node in scene.owners], scene.shard.id, HOURS)
     away = scene.owners[1]
-    away.stop(TIMEOUT)
+    scene.stop_and_mark(away)
     scene.write(points)
     with patch.object(LocalFiles, "take_over_digests"):
         restart_without_own_digests(scene, away)

@@ -11,6 +11,7 @@ import pyarrow as pa
 import pytest
 
 from etcdmeta import admin
+from etcdmeta.commands.replication import MarkMissedWrites
 from etcdmeta.demo.shard_files import read_parquet_values
 from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.node import ColumnStorage, DataPoint, Row, Selection, WholeFile, WholeFiles
@@ -72,6 +73,13 @@ class Scene:
 
     def write(self, points):
         self.source.write(self.shard.database, points, timeout=TIMEOUT)
+
+    def stop_and_mark(self, node):
+        """A write that has to mark the node is stored twice, in two files."""
+        node.stop(TIMEOUT)
+        marks = ((self.shard.id, 0, self.source.node_id),)
+        self.rig.store.execute(MarkMissedWrites(node_id=node.node_id, marks=marks, reason="stopped"))
+        self.source.store.read_consistent()
 
     def delete(self, hour, points=1):
         start = NOW + hour * HOUR
@@ -405,7 +413,7 @@ def test_an_owner_that_returns_gets_files_for_the_times_that_it_has_missed(start
     scene = start(2, saves_digests=True)
     wait_for_digests([node.storage.folder for node in scene.owners], scene.shard.id, HOURS)
     away = scene.owners[1]
-    away.stop(TIMEOUT)
+    scene.stop_and_mark(away)
     for hour in range(HOURS, HOURS + 3):
         scene.write(make_points(hour))
     with patch.object(Files, "adopt_whole_file", autospec=True, side_effect=ParquetStorage.adopt_whole_file) as adopt:
