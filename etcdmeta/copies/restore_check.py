@@ -76,8 +76,11 @@ class RestoreCheck:
             later = note if note is not None and self._is_later(note, current) else None
             is_freed = self._has_freed(current)
             owns_freed = is_freed and current.owners is not None and current.owners.includes(self._node_id)
-            if later or owns_freed or (shard_id in unexplained and self._notes.find(shard_id) is None):
+            if later or owns_freed or (shard_id in unexplained and not self._has_sound_note(shard_id)):
                 yield self._make_doubt(shard_id, later, is_freed=is_freed)
+
+    def _has_sound_note(self, shard_id: int) -> bool:
+        return self._notes.find(shard_id) is not None and not self._notes.is_damaged
 
     def _is_later(self, note: ShardNote, current: ShardNote) -> bool:
         assert current.owners is not None

@@ -93,6 +93,8 @@ class Noting:
             self._follow_members(snapshot)
             self._followed = snapshot
         is_saved = self.notes.save()
+        if can_follow and is_saved and not self._held_back:
+            self.notes.replace_damaged_file()
         self.has_open_work = bool(self._held_back) or not (can_follow and is_saved)
 
     def _can_follow(self, snapshot: Snapshot) -> bool:

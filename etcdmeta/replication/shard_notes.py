@@ -65,11 +65,13 @@ class ShardNotes:
 
     - ``members``: the nodes with a gate.
     - ``forgotten``: the highest id of a shard whose note was removed to make room.
+    - ``is_damaged``: the file has a line that cannot be read, so any note may be older than what the node has known.
     """
 
     def __init__(self, path: Path | None, find_disk_problem: Callable[[], str] = str) -> None:
         self.members: tuple[Member, ...] = ()
         self.forgotten = 0
+        self.is_damaged = False
         self._path = path
         self._find_disk_problem = find_disk_problem
         self._notes: dict[int, ShardNote] = {}
@@ -118,12 +120,18 @@ class ShardNotes:
             self._last_problem = problem
             return not problem
 
+    def replace_damaged_file(self) -> None:
+        """Writes the file anew if it is damaged. The notes must be up to date. After a failure it stays damaged."""
+        with self._lock, suppress(OSError):
+            if self.is_damaged and not self._find_disk_problem():
+                self._rewrite(self._notes.values())
+
     def _write(self) -> str:
         try:
             self._append()
         except OSError as error:
             return error.strerror or str(error)
-        if self._lines > self._most_lines:
+        if self._lines > self._most_lines and not self.is_damaged:
             self._forget_oldest()
             with suppress(OSError):  # A full disk has no room for a second file.
                 self._rewrite(self._notes.values())
@@ -143,7 +151,7 @@ class ShardNotes:
         lines = [_seal(head), *(_seal(_encode(note)) for note in notes)]
         if self._path is not None:
             replace_file(self._path, b"\n".join(lines))
-        self._lines = len(lines)
+        self._lines, self.is_damaged = len(lines), False
 
     def _allow_growth(self, lines: int) -> None:
         self._most_lines = lines + max(lines // 2, _SPARE_LINES)
@@ -155,7 +163,7 @@ class ShardNotes:
             self.forgotten = max(self.forgotten, shard_id)
 
     def _load(self) -> None:
-        """A note that is lost counts like the files of an earlier release, so the node starts in any case."""
+        """Reads the file. The node starts even without it, because a restore puts files without a note in doubt."""
         try:
             content = b"" if self._path is None else self._path.read_bytes()
         except FileNotFoundError:
@@ -163,8 +171,11 @@ class ShardNotes:
         except OSError as error:
             log.warning("cannot read the notes of the shards in %s: %s", self._path, error.strerror)
             return
-        for fields in _unseal(content):
+        for fields in map(_unseal, filter(None, content.splitlines())):
             self._lines += 1
+            if fields is None:
+                self.is_damaged = True
+                continue
             self.forgotten = fields.get("forgotten", self.forgotten)
             if "members" in fields:
                 self.members = tuple(Member(*member) for member in fields["members"])
@@ -177,12 +188,10 @@ def _seal(fields: dict[str, Any]) -> bytes:
     return b"%08x %s" % (zlib.crc32(line), line)
 
 
-def _unseal(content: bytes) -> Iterator[dict[str, Any]]:
-    """Skips the lines that do not match their checksums."""
-    for sealed in content.splitlines():
-        checksum, _, line = sealed.partition(b" ")
-        if line and checksum == b"%08x" % zlib.crc32(line):
-            yield json.loads(line)
+def _unseal(sealed: bytes) -> dict[str, Any] | None:
+    """Returns None if the line does not match its checksum."""
+    checksum, _, line = sealed.partition(b" ")
+    return json.loads(line) if line and checksum == b"%08x" % zlib.crc32(line) else None
 
 
 def _encode(note: ShardNote) -> dict[str, Any]:

@@ -278,7 +278,6 @@ def test_a_node_knows_of_deleted_files_after_it_has_forgotten_their_note(make):
     cluster.nodes[1].wait_for()
     cluster.stop(1)
     notes_file = cluster.folder / "disk-1" / "gate.shards"
-    notes_file.write_bytes(notes_file.read_bytes() + b"\na torn line")
     with patch.multiple("etcdmeta.replication.shard_notes", MAX_PAST_NOTES=1, _SPARE_LINES=0):
         notes = ShardNotes(notes_file)
         notes.set_members([])
@@ -520,3 +519,24 @@ def test_released_files_stop_no_read_after_the_next_recovery(make):
     cluster.restore(cluster.back_up(), 1)
 
     assert cluster.find_shards() == [cluster.shard]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_run_since", [False, True])
+def test_a_damaged_note_puts_the_files_in_doubt_until_the_node_has_noted_them_again(make, has_run_since):
+    cluster = make(2)
+    backup = cluster.back_up()
+    cluster.mark(1, stored_on=2)
+    cluster.stop(2)
+    notes_file = cluster.folder / "disk-2" / "gate.shards"
+    notes_file.write_bytes(notes_file.read_bytes().replace(b"failed", b"fXiled"))
+    if has_run_since:
+        cluster.start_node(2)
+        cluster.stop(2)
+        backup = cluster.back_up()
+
+    cluster.restore(backup, 1, 2)
+
+    assert (cluster.store.read_consistent().shard(cluster.shard).restore_doubt is None) == has_run_since
+    cluster.wait_status(1, "active", cluster.shard)
+    assert cluster.first_answer(1) == BOTH
