@@ -288,7 +288,8 @@ def prepare_restore(
             f"the agents have generation {newest}, and this gives up all changes after generation "
             f"{content.header.generation}; to keep them, see `etcdmeta cluster recover --dry-run`"
         )
-    resumed_from, is_move = target.marker.done if target.marker else 0, is_move and not refusal
+    resumed_from = target.marker.done if target.marker else 0
+    is_move = is_move and refusal is None
     return Restore(store, Path(file), content, asked, id_margin, skipped_ids, resumed_from, warnings, refusal, is_move)
 
 

@@ -509,7 +509,7 @@ def _list_warnings(
 
 
 def _warn_of_unlisted_shards(replaced: SavedState | None, state: SavedState) -> list[str]:
-    """A restore that is taken back may have been followed by new shards."""
+    """Names the shards that were created after a restore which is now taken back."""
     if replaced is None or replaced.cluster.cluster_id != state.cluster.cluster_id or state.contains(replaced):
         return []
     lost = sorted(set(replaced.snapshot.tables.shards).difference(state.snapshot.tables.shards))

@@ -148,7 +148,7 @@ class DoubtShard(RestoreReport, Command):
         return edit.builder.build(summary)
 
     def _edit(self, edit: ShardEdit, shard: Shard) -> None:
-        """Only news makes all owners pull from all holders again."""
+        """Names the holders. The owners repeat their pulls only if the `RestoreDoubt` has changed."""
         snapshot, owner_ids = edit.context.snapshot, {owner.node_id for owner in shard.owners}
         holders = {*self.known_owners, *([self.node_id] if self.has_files else [])} - owner_ids
         for node_id in holders:
@@ -181,7 +181,7 @@ class DoubtShard(RestoreReport, Command):
         return bool(doubt.SerializeToString() != before)
 
     def _forget_healed_damage(self, edit: ShardEdit, shard: Shard) -> None:
-        """A node that serves in the later state has finished a copy since. Its gate knows of newer damage."""
+        """Clears the damage of the nodes that have finished a copy since. Their gates know of newer damage."""
         returned = set(self.known_serving).difference(owner.node_id for owner in shard.serving_owners())
         for node_ids in (edit.shard.damaged_holders, edit.shard.salvaged_holders):
             node_ids[:] = [node_id for node_id in node_ids if node_id not in returned]

@@ -616,7 +616,7 @@ class AssignOwner(Command):
 
 
 def _may_have_kept_files(edit: ShardEdit, removed_id: int) -> bool:
-    """For the whole group. In a held cluster, the metadata may not even know the node that has them."""
+    """Whether another node may keep files of the group. A held cluster may not even know that node."""
     snapshot = edit.context.snapshot
     if snapshot.is_held:
         return True
@@ -625,7 +625,7 @@ def _may_have_kept_files(edit: ShardEdit, removed_id: int) -> bool:
 
 
 def _keep_restore_doubt(edit: ShardEdit, node_id: int) -> None:
-    """A first owner must not answer without the points of a complete node, whose files nobody has given up."""
+    """Makes a first owner refuse reads until it has pulled from a complete node, if one keeps files."""
     snapshot = edit.context.snapshot
     shard = snapshot.shard(edit.shard.id)
     if (doubt := shard.restore_doubt) is None or (node_id in doubt.complete and node_id not in doubt.freed):

@@ -105,19 +105,7 @@ class FileInventory:
         dropped = self._dropped_files.find(snapshot, unowned)
         if not was_restored(snapshot) and not self._ledger_shows_restore(snapshot):
             return Findings(epoch, unowned, deleted=deleted, dropped=dropped.proven | dropped.unless_restored)
-        stored = snapshot.file_report(context.node_id)
-        previous = stored or (self._unstored if self._unstored and self._unstored.epoch == epoch else None)
-        store = context.store
-        next_ids = read_next_ids(store.strategy, store.keyspace, {"shard": 1}, deadline=store.internal.deadline(None))
-        counter = next_ids["shard"][0] - 1
-        report = next_report(snapshot, context.node_id, previous, shard_ids - dropped.proven, counter)
-        # A number far above the counter is not a shard's id, and skipping it could use up all ids.
-        unskipped = [i for i in report.kept if counter < i <= counter + MAX_ID_MARGIN]
-        if unskipped and snapshot.cluster.epoch_start:
-            self._skip_ids(max(unskipped))
-        check = self._prepare_check(snapshot, shard_ids - dropped.proven)
-        is_reported = (report == stored and check is None) or self._store_report(report, stored, check)
-        self._unstored = None if is_reported else report
+        report, is_reported = self._report_files(snapshot, epoch, shard_ids - dropped.proven)
         return Findings(
             epoch,
             unowned=unowned.difference(report.kept),
@@ -126,6 +114,23 @@ class FileInventory:
             deleted=deleted.difference(report.kept),
             dropped=(dropped.proven | dropped.unless_restored).difference(report.kept),
         )
+
+    def _report_files(self, snapshot: Snapshot, epoch: int, shard_ids: set[int]) -> tuple[FileReport, bool]:
+        """Returns the node's report after a restore, and whether it is stored."""
+        store, node_id = self._context.store, self._context.node_id
+        stored = snapshot.file_report(node_id)
+        previous = stored or (self._unstored if self._unstored and self._unstored.epoch == epoch else None)
+        next_ids = read_next_ids(store.strategy, store.keyspace, {"shard": 1}, deadline=store.internal.deadline(None))
+        counter = next_ids["shard"][0] - 1
+        report = next_report(snapshot, node_id, previous, shard_ids, counter)
+        # A number far above the counter is not a shard's id, and skipping it could use up all ids.
+        unskipped = [i for i in report.kept if counter < i <= counter + MAX_ID_MARGIN]
+        if unskipped and snapshot.cluster and snapshot.cluster.epoch_start:
+            self._skip_ids(max(unskipped))
+        check = self._prepare_check(snapshot, shard_ids)
+        is_reported = (report == stored and check is None) or self._store_report(report, stored, check)
+        self._unstored = None if is_reported else report
+        return report, is_reported
 
     def _ledger_shows_restore(self, snapshot: Snapshot) -> bool:
         """Release 0.1.0 may have accepted a restore without any other trace. The ledger is read once in an epoch."""

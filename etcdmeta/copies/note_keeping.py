@@ -14,7 +14,7 @@ from etcdmeta.throttle import Throttle
 
 
 class NoteKeeping(NodeJob):
-    """After a restore of etcd, only these notes show which of its changes mattered."""
+    """Saves the owners of the node's shards after each change, so that a restore of etcd cannot hide it."""
 
     NAME = "noting the owners of the shards"
 

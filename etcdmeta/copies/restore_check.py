@@ -55,7 +55,7 @@ class RestoreCheck:
         return known
 
     def list_recalls(self) -> list[RecallNode]:
-        """The restored record of the node itself may be older than its gate, too."""
+        """The commands for the nodes whose records are missing or too old. That can include this node."""
         own = describe_member(self._snapshot, self._snapshot.node(self._node_id))
         members = [*self._notes.members, *([] if self._lost is None else list_members(self._lost)), own]
         recalls = (RecallNode.of(member, self._state.cluster.epoch) for member in dict.fromkeys(members))
@@ -95,7 +95,7 @@ class RestoreCheck:
         return note.is_freed and not is_past
 
     def _was_merged_earlier(self, note: ShardNote) -> bool:
-        """The node may have been down when the owners finished their pulls after an earlier restore."""
+        """Whether the owners have pulled for this note after an earlier restore, while the node was down."""
         shard = self._snapshot.shard(note.shard_id)
         doubt = shard.restore_doubt
         if doubt is None or doubt.epoch == self._state.cluster.epoch or not note.is_covered_by(doubt):
@@ -104,7 +104,7 @@ class RestoreCheck:
         return not has_ended_since and not is_merging(self._snapshot, shard)
 
     def _has_forgotten(self, current: ShardNote) -> bool:
-        """A node notes each shard that it serves. So one without a note and without files has ended long ago."""
+        """Whether the node has deleted both files and note. It notes each shard that it serves."""
         if current.shard_id > self._notes.forgotten or current.shard_id in self._with_files:
             return False
         return current.owners is not None and self._node_id in current.owners.serving

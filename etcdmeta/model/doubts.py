@@ -142,18 +142,30 @@ def find_doubt_after_loss(
         return Doubt((), tuple(awaited), is_binding=True)
     if not (owner.holders or owner.lacks_points):
         return None
-    is_restored = shard.restore_doubt is not None and _uses_gate(snapshot, owner.node_id)
-    if not is_restored and find_report(snapshot, owner.node_id) is None:
+    if shard.restore_doubt is not None and _uses_gate(snapshot, owner.node_id):
+        return _find_doubt_after_restore(snapshot, shard, owner, pulled)
+    if find_report(snapshot, owner.node_id) is None:
         return None
+    doubt = _sort_holders(snapshot, shard, owner, pulled)
+    return doubt if doubt.sources or doubt.absent else None
+
+
+def _find_doubt_after_restore(
+    snapshot: Snapshot, shard: Shard, owner: ShardOwner, pulled: Collection[int]
+) -> Doubt | None:
+    doubt = _sort_holders(snapshot, shard, owner, pulled)
+    awaits_return = any(_gives_points_later(snapshot, shard, node_id) for node_id in doubt.absent)
+    lacks_points = owner.lacks_points and set(pulled).isdisjoint(list_complete_holders(snapshot, shard, owner))
+    if doubt.sources or awaits_return or lacks_points:
+        return doubt._replace(is_binding=True)
+    return doubt if doubt.absent else None
+
+
+def _sort_holders(snapshot: Snapshot, shard: Shard, owner: ShardOwner, pulled: Collection[int]) -> Doubt:
+    """Divides the holders from which the owner has not pulled into sources and absent ones."""
     holders = [node_id for node_id in list_holders(snapshot, shard, owner) if node_id not in pulled]
     sources = tuple(node_id for node_id in holders if _can_give_points(snapshot, shard, node_id))
-    absent = tuple(node_id for node_id in holders if node_id not in sources)
-    is_binding = is_restored and (
-        bool(sources)
-        or any(_gives_points_later(snapshot, shard, node_id) for node_id in absent)
-        or (owner.lacks_points and set(pulled).isdisjoint(list_complete_holders(snapshot, shard, owner)))
-    )
-    return Doubt(sources, absent, is_binding) if holders or is_binding else None
+    return Doubt(sources, tuple(node_id for node_id in holders if node_id not in sources))
 
 
 def _uses_gate(snapshot: Snapshot, node_id: int) -> bool:
@@ -163,9 +175,12 @@ def _uses_gate(snapshot: Snapshot, node_id: int) -> bool:
 
 def _gives_points_later(snapshot: Snapshot, shard: Shard, holder_id: int) -> bool:
     """Whether an absent holder needs only to return. A damaged owner needs a source, so nobody must wait for it."""
+    return not _is_damaged(shard, holder_id) and find_report(snapshot, holder_id) is not None
+
+
+def _is_damaged(shard: Shard, holder_id: int) -> bool:
     owner = shard.owner(holder_id)
-    is_damaged = holder_id in shard.damaged_holders if owner is None else bool(owner.damage)
-    return not is_damaged and find_report(snapshot, holder_id) is not None
+    return holder_id in shard.damaged_holders if owner is None else bool(owner.damage)
 
 
 def exports_for_merge(snapshot: Snapshot, shard: Shard, holder_id: int) -> bool:
@@ -176,11 +191,9 @@ def exports_for_merge(snapshot: Snapshot, shard: Shard, holder_id: int) -> bool:
 def _can_give_points(snapshot: Snapshot, shard: Shard, holder_id: int) -> bool:
     """A loss often begins with a broken disk. Its node may stay live, and no read must wait for that one."""
     capabilities = snapshot.capabilities(holder_id)
-    if not (capabilities.serves_reads and capabilities.is_reachable):
+    if not (capabilities.serves_reads and capabilities.is_reachable) or _is_damaged(shard, holder_id):
         return False
     owner = shard.owner(holder_id)
-    if holder_id in shard.damaged_holders if owner is None else owner.damage:
-        return False
     if owner is not None and owner.serves:
         return True
     return find_report(snapshot, holder_id) is not None or exports_for_merge(snapshot, shard, holder_id)

@@ -132,7 +132,7 @@ class GateDoubts:
         return self._refuse(shard.id, detail, rule)
 
     def _list_awaited(self, snapshot: Snapshot) -> list[int]:
-        """The metadata may be from before this node could report. Its own notes then know better."""
+        """The ids of the nodes that must report first. Restored metadata may not know that this one can."""
         if snapshot.cluster is None or not snapshot.cluster.epochs:
             return []
         awaited, members = list_awaited_nodes(snapshot), self.noting.notes.members

@@ -47,7 +47,7 @@ class Noting:
         """The groups with notes that are later than the metadata."""
 
     def note_owned(self, *shard_ids: int) -> None:
-        """Before the node stores points of these shards, which other owners may no longer get."""
+        """Saves the owners of these shards. Call it before the node stores their points."""
         snapshot = self._store.latest()
         for current in filter(None, (read_note(snapshot, shard_id) for shard_id in shard_ids)):
             if self._can_note(snapshot, current.shard_id):
@@ -69,7 +69,7 @@ class Noting:
         return is_new or not is_check_due(snapshot, self._node_id)
 
     def note_freed(self, shard_id: int) -> bool:
-        """Before the node deletes the files of a shard. Returns whether the note is saved."""
+        """Notes that the node is about to delete the files of a shard. Returns whether the note is saved."""
         snapshot = self._store.latest()
         if snapshot.cluster is None:
             return False
@@ -98,7 +98,7 @@ class Noting:
         self.has_open_work = bool(self._held_back) or not (can_follow and is_saved)
 
     def _can_follow(self, snapshot: Snapshot) -> bool:
-        """An old cache may be of an earlier epoch than the notes, and restored metadata must be checked first."""
+        """Whether the notes may take this state. It must not be an earlier epoch, or an unchecked restore."""
         if snapshot.cluster is None or snapshot.has_unaccepted_restore:
             return False
         is_same_epoch = self._followed is not None and self._followed.position.epoch == snapshot.position.epoch
@@ -178,7 +178,7 @@ def _is_comparable(before: Snapshot, now: Snapshot) -> bool:
 
 
 def _list_unlisted(snapshot: Snapshot, node_id: int) -> set[int]:
-    """These shards have not ended, until an operator releases their files."""
+    """The ids of the node's unlisted shards. They end only when an operator releases their files."""
     report = snapshot.file_report(node_id)
     return {shard_id for each in report.kept_unlisted for shard_id in each.shards} if report else set()
 

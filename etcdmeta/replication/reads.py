@@ -264,7 +264,7 @@ def _find_choices(
 
 
 def _leave_out_short_owners(snapshot: Snapshot, shard: Shard, owners: Sequence[ShardOwner]) -> tuple[ShardOwner, ...]:
-    """A gate that knows no doubt would answer before it has pulled. Raises `ShardUnavailable` if no owner is left."""
+    """Leaves out the owners that would answer before they have pulled. Raises `ShardUnavailable` if none is left."""
     left = tuple(o for o in owners if find_report(snapshot, o.node_id) or not must_pull_first(snapshot, shard, o))
     if not left:
         raise ShardUnavailable(

@@ -78,7 +78,7 @@ class ReadGaps:
 
 
 def _list_unreported(snapshot: Snapshot) -> list[int]:
-    """The agent also reports for a database that knows no doubt. No record says so, so that wait ends with the hold."""
+    """The ids of the awaited nodes. During the hold, they include those whose database knows no doubt."""
     cluster = snapshot.cluster
     highest = cluster.ids_before_restore.get("node", 0) if cluster is not None and cluster.held else 0
     old = (node.id for node in snapshot.nodes() if node.uses_gate and node.id <= highest)

@@ -23,10 +23,11 @@ from etcdmeta.commands.base import Command
 from etcdmeta.commands.hold import ReleaseFiles
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles
 from etcdmeta.copies.merging import PATIENCE_SECONDS, merge_copies, require_mergeable
-from etcdmeta.model.files_after_restore_rules import was_restored
+from etcdmeta.model.files_after_restore_rules import kept_files, was_restored
 from etcdmeta.model.merge_status import merge_status, needs_hold
 from etcdmeta.model.names import pluralize
 from etcdmeta.model.restore_doubts import list_unlisted_ranges
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.report.advice import Advice
 from etcdmeta.report.hold_notices import advise_on_hold
 from etcdmeta.report.kept_files import RANGE_COLUMNS, advise_on_unlisted_files, make_files_listing
@@ -66,25 +67,30 @@ def files(session: CliSession) -> None:
     rows = [row for item in listing.items for row in make_leftover_rows(snapshot, item.node, item.leftovers or [])]
     if not output.is_table:
         output.print_listing(listing, info)
-    elif was_restored(snapshot):
+        return
+    if was_restored(snapshot):
         output.print_listing(listing, info)
         if ranges := list_unlisted_ranges(snapshot):
             output.print_lines([""])
             output.print_table(RANGE_COLUMNS, ranges)
         output.print_lines([""] if rows else [])
-    if output.is_table and (rows or not was_restored(snapshot)):
+    if rows or not was_restored(snapshot):
         sizes = [SIZE_COLUMN] if snapshot.tables.sizes else []
         problems = [PROBLEM_COLUMN] if any(row.item.problem for row in rows) else []
         output.print_table([*LEFTOVER_COLUMNS, *sizes, *problems], rows)
-    if output.is_table and not rows:
+    if not rows:
         session.note("no node lists leftover files")
+    advice = _advise_on_kept_files(snapshot) + advise_on_leftovers(snapshot, rows, time.time_ns())
+    if advice and not session.quiet:
+        output.print_lines(["", *next_lines(advice, output.render_options())])
+
+
+def _advise_on_kept_files(snapshot: Snapshot) -> list[Advice]:
     advice = advise_on_unlisted_files(snapshot)
     advice += advise_on_hold(snapshot) or advise_on_awaited_nodes(snapshot, time.time_ns())
-    if not advice and any(item.kept for item in listing.items):
-        advice = [Advice("etcdmeta cluster release-files", "if you do not need them")]
-    advice += advise_on_leftovers(snapshot, rows, time.time_ns())
-    if output.is_table and not session.quiet and advice:
-        output.print_lines(["", *next_lines(advice, output.render_options())])
+    if not advice and any(kept_files(snapshot).values()):
+        return [Advice("etcdmeta cluster release-files", "if you do not need them")]
+    return advice
 
 
 @subcommand(
