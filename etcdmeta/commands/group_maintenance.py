@@ -158,6 +158,7 @@ class TruncateShardGroups(Command):
     database: str | None = None
     policy: str | None = None
     as_of: int | None = None
+    force: bool = False
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         check_time(self.at)

@@ -377,7 +377,13 @@ class AsyncMethods:
         """Create the successor of each shard group that ends by ``until``."""
 
     async def truncate_shard_groups(
-        self, at: AnyTime, *, database: str | None = None, policy: str | None = None, timeout: float | None = None
+        self,
+        at: AnyTime,
+        *,
+        database: str | None = None,
+        policy: str | None = None,
+        force: bool = False,
+        timeout: float | None = None,
     ) -> tuple[Outcome, ...]:
         """End all current shard groups at the time ``at``.
 

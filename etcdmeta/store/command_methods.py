@@ -293,15 +293,20 @@ class CommandMethods(ABC):
         )
 
     def truncate_shard_groups(
-        self, at: AnyTime, *, database: str | None = None, policy: str | None = None, timeout: float | None = None
+        self,
+        at: AnyTime,
+        *,
+        database: str | None = None,
+        policy: str | None = None,
+        force: bool = False,
+        timeout: float | None = None,
     ) -> tuple[Outcome, ...]:
         """End all current shard groups at the time ``at``.
 
         Later points go to new groups, which are placed on the nodes that exist then.
         """
-        return execute_all_steps(
-            self, commands.TruncateShardGroups(at=to_time(at), database=database, policy=policy), timeout=timeout
-        )
+        command = commands.TruncateShardGroups(at=to_time(at), database=database, policy=policy, force=force)
+        return execute_all_steps(self, command, timeout=timeout)
 
     def prune_shard_groups(self, deleted_before: AnyTime, *, timeout: float | None = None) -> tuple[Outcome, ...]:
         """Delete the records of shard groups that were marked as deleted before a time."""

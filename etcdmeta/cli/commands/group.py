@@ -179,6 +179,7 @@ def truncate(
         list[int] | None,
         typer.Option("--group", metavar="ID", parser=_parse_group_id, help="With --undo: only these groups."),
     ] = None,
+    force: Annotated[bool, typer.Option("--force", help="Truncate even if nodes may return an entry twice.")] = False,
 ) -> None:
     """End shard groups early: later points go to new groups. Asks for confirmation.
 
@@ -207,7 +208,7 @@ def truncate(
         if group.end > at and group.truncated_at is None
     ]
     question = f"this truncates {pluralize(len(affected), 'shard group')} at {format_time(at)}"
-    command = TruncateShardGroups(at=at, database=database, policy=name or None)
+    command = TruncateShardGroups(at=at, database=database, policy=name or None, force=force)
     _change_groups(session, [command], affected, question)
 
 
