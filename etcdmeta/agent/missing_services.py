@@ -17,7 +17,6 @@ from etcdmeta.model.entities import NodeProblem, NodeProblemKind
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.services.election import read_leaders
 from etcdmeta.services.plans import PlanService
-from etcdmeta.services.precreation import PrecreationService
 from etcdmeta.services.tiering import TieringService
 from etcdmeta.store import MetaStore
 from etcdmeta.threads import run_in_thread
@@ -30,7 +29,6 @@ class _Look(NamedTuple):
     """The result of one read of the leaders. ``vacant``: the needed services without a leader."""
 
     vacant: Sequence[str] = ()
-    rollover_obstacle: str = ""
     tiering_obstacle: str = ""
 
 
@@ -43,14 +41,11 @@ class MissingServices:
         self._names = names
         self._times = times
         self._missing: list[str] = []
-        self._rollover_obstacle = ""
         self._tiering_obstacle = ""
 
     def find_problems(self) -> Iterator[NodeProblem]:
         if missing := self._missing:
             yield NodeProblem(kind=NodeProblemKind.NO_SERVICES, detail=", ".join(missing))
-        if obstacle := self._rollover_obstacle:
-            yield NodeProblem(kind=NodeProblemKind.NO_ROLLOVER, detail=obstacle)
         if obstacle := self._tiering_obstacle:
             yield NodeProblem(kind=NodeProblemKind.NO_TIERING, detail=obstacle)
 
@@ -60,7 +55,6 @@ class MissingServices:
         while True:
             look = await run_in_thread(self._look)
             self._missing = [name for name in look.vacant if name in before.vacant]
-            self._rollover_obstacle = look.rollover_obstacle if before.rollover_obstacle else ""
             self._tiering_obstacle = look.tiering_obstacle if before.tiering_obstacle else ""
             before = look
             await asyncio.sleep(self._times.lasting_problem)
@@ -75,16 +69,8 @@ class MissingServices:
             return _Look()
         return _Look(
             vacant=[name for name in self._names if name not in leaders],
-            rollover_obstacle=_find_rollover_obstacle(snapshot, leaders),
             tiering_obstacle=_find_tiering_obstacle(snapshot, leaders),
         )
-
-
-def _find_rollover_obstacle(snapshot: Snapshot, leaders: Collection[str]) -> str:
-    """Returns why nobody would end a full shard group. Empty if somebody would, or no policy needs that."""
-    service = PrecreationService.name
-    is_missing = service not in leaders and any(snapshot.policies_with_short_groups())
-    return f"no agent runs the service {service}" if is_missing else ""
 
 
 def _find_tiering_obstacle(snapshot: Snapshot, leaders: Collection[str]) -> str:

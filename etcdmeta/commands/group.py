@@ -6,7 +6,6 @@ Commands that work on many groups at once are in `etcdmeta.commands.group_mainte
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from etcdmeta.commands.auto_replicas import adjust_for_new_group
@@ -20,7 +19,7 @@ from etcdmeta.commands.base import (
 )
 from etcdmeta.errors import NodesRequired
 from etcdmeta.model.entities import DiskUsage, Node, RetentionPolicy, ShardGroup, Zone
-from etcdmeta.model.group_lengths import TimeRange, choose_time_range
+from etcdmeta.model.group_lengths import GroupPlanner
 from etcdmeta.model.max_size import find_start_by_size
 from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched, count_owners_by_pool
 from etcdmeta.model.probes import find_unconfirmed_nodes
@@ -153,37 +152,6 @@ MAX_NODE_COMPARES = 32
 """If a transaction depends on more nodes, it compares all nodes as one range, to stay within the limits (I5)."""
 
 
-@dataclass(frozen=True, slots=True)
-class FreeTimeRange:
-    """The time range [start, end) for a new group, in nanoseconds.
-
-    ``compare_from``: the transaction must compare all groups that start between this time and ``end``.
-    """
-
-    start: int
-    end: int
-    compare_from: int
-
-
-def find_free_time_range(policy: PolicyView, time: int, truncated: ShardGroup | None = None) -> FreeTimeRange:
-    """Returns the part of the window around ``time`` that no live group covers. ``time`` must be free.
-
-    As in InfluxDB 1.x, the range begins where the previous group ends, and ends where the next group starts, even if
-    the next group was truncated at its start. ``truncated``: a group as the same transaction will change it.
-    Raises `InvalidTime`.
-    """
-    window_start, window_end = group_window(time, policy.group_duration)
-    start, end, compare_from = window_start, window_end, window_start
-    for stored in policy.groups_between(window_start, window_end - 1):
-        group = truncated if truncated is not None and truncated.id == stored.id else stored
-        compare_from = min(compare_from, group.start)
-        if group.effective_end <= time:
-            start = max(start, group.effective_end)
-        else:
-            end = min(end, group.start)
-    return FreeTimeRange(start, end, compare_from)
-
-
 def add_group(
     builder: TransactionBuilder,
     context: CommandContext,
@@ -192,12 +160,8 @@ def add_group(
     chooser: OwnerChooser,
     *,
     is_successor: bool = False,
-    truncated: ShardGroup | None = None,
 ) -> ShardGroup:
-    """Adds a new group for ``time`` to a transaction, and returns it.
-
-    ``is_successor``: the group is created in advance to follow another one, and not for a point. For ``truncated``, see
-    `find_free_time_range`.
+    """Adds a new group for ``time`` to a transaction, and returns it. For ``is_successor``, see `GroupPlanner`.
 
     Compares ``mod(rp/P/info)`` and the groups that could overlap, as explained above. The caller must also call
     `require_nodes_unchanged`, once for all groups of the transaction.
@@ -205,11 +169,12 @@ def add_group(
     Raises `InvalidTime`, `NodesRequired`, `RecordUnreadable` and `IdsNotReserved`.
     """
     snapshot, database_id = context.snapshot, policy.database.id
-    free = find_free_time_range(policy, time, truncated)
+    window_start, _ = group_window(time, policy.group_duration)
+    compare_from = min([window_start, *(group.start for group in policy.groups_between(window_start, window_start))])
     if snapshot.unreadable:
         # A quarantined group may start up to one group duration earlier and still cover this time.
-        earliest = max(free.compare_from - policy.group_duration, MIN_TIME)
-        span = keys.groups_starting_between(database_id, policy.id, earliest, free.end)
+        earliest = max(compare_from - policy.group_duration, MIN_TIME)
+        span = keys.groups_starting_between(database_id, policy.id, earliest, policy.find_gap(time).end)
         require_readable_range(snapshot, *span, _cannot_create(policy))
     if not any(node.takes_shards for node in snapshot.nodes()):
         raise NodesRequired(
@@ -220,10 +185,9 @@ def add_group(
         )
     record = adjust_for_new_group(builder, snapshot, policy.record)
     owners = chooser.choose(record, is_old=False)
-    gap = TimeRange(free.start, free.end)
-    chosen = choose_time_range(policy, gap, time, now=context.now, shard_count=len(owners), is_successor=is_successor)
+    chosen = GroupPlanner(policy, context.now, len(owners)).choose_range(time, is_successor=is_successor)
     is_old = policy.record.is_old(chosen.end, context.now)
-    if is_old:  # The range stays valid, because the number of shards decides only the length of a group to come.
+    if is_old:  # The range stays as it is, even if these nodes give the group another number of shards.
         owners = chooser.choose(record, is_old=True)
     chooser.count(policy.record, owners, is_old=is_old)
     ids = context.ids.take(group=1, shard=len(owners))
@@ -244,7 +208,7 @@ def add_group(
         ),
     }
     group = ShardGroup.model_validate(fields)
-    span = keys.groups_starting_between(database_id, policy.id, free.compare_from, chosen.end)
+    span = keys.groups_starting_between(database_id, policy.id, compare_from, chosen.end)
     builder.require_mod_revision(keys.policy_info(database_id, policy.id), policy.mod_revision)
     builder.require_unchanged_range(*span, snapshot.revision)
     builder.put(group_key(group), encode_record(group))

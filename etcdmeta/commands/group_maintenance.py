@@ -24,7 +24,6 @@ from etcdmeta.commands.group import (
     OwnerChooser,
     add_group,
     delete_copy_progress,
-    find_free_time_range,
     group_key,
     owner_node_ids,
     require_nodes_unchanged,
@@ -38,6 +37,8 @@ from etcdmeta.model.expiry import expired_groups
 from etcdmeta.model.max_size import find_boundary_group
 from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.successors import list_deleted_successors
+from etcdmeta.model.timeindex import Span
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, check_time, format_time
 from etcdmeta.quoting import quote_text
 from etcdmeta.records import keys
@@ -121,7 +122,7 @@ def _starts_to_precreate(policy: PolicyView, until: int, now: int) -> list[int]:
         if group.end < min(until, MAX_TIME)
         and not is_expired(group.end, policy.duration, now)
         and policy.group_id_at(group.end) is None
-        and (group.end > now or find_free_time_range(policy, group.end).end > now)
+        and (group.end > now or policy.find_gap(group.end).end > now)
     }
     return sorted(times)
 
@@ -200,8 +201,9 @@ def _truncation_time(group: ShardGroup, at: int) -> int | None:
 class UntruncateShardGroups(Command):
     """Undoes the truncation of shard groups: of those in ``group_ids``, or of all groups of a database or policy.
 
-    A group gets its original end back. That is refused if another live group covers a part of that time, because points
-    may have been written to it. Deleted groups do not change. One step changes groups of one policy: all or none.
+    A group gets its original end back. That is refused if a successor covers a part of that time, even a deleted one,
+    because points may have been written to it. Deleted groups do not change. One step changes groups of one policy:
+    all or none.
 
     Extending a group could make it overlap with one that another client is creating at the same moment. Writing
     ``rp/P/info`` fails the transaction of that client, and the range compare fails this one if the client was faster
@@ -265,27 +267,24 @@ class UntruncateShardGroups(Command):
 
 
 def _check_room_to_grow(policy: PolicyView, group: ShardGroup, extended: dict[int, ShardGroup]) -> int:
-    """Raises `Refused` if another live group covers a part of the time that was truncated.
+    """Raises `Refused` if a successor covers a part of the time that was truncated.
 
     ``extended``: all groups of this step without their truncation. Returns the earliest start of the groups that the
     transaction must compare.
     """
     assert group.truncated_at is not None
-    compare_from = group.start
-    for other in policy.groups_between(group.truncated_at, group.end - 1):
-        compare_from = min(compare_from, other.start)
-        if other.id == group.id:
-            continue
-        after = extended.get(other.id, other)
-        if after.start < group.end and after.effective_end > max(group.truncated_at, after.start):
+    others = [extended.get(other.id, other) for other in policy.groups_between(group.truncated_at, group.end - 1)]
+    live = (Span(other.start, other.effective_end, other.id) for other in others if other.id != group.id)
+    for other in (*live, *list_deleted_successors(policy, group)):
+        if other.end > max(group.truncated_at, other.start):
             raise Refused(
                 f"cannot lift the truncation of shard group {group.id}, which would end at {format_time(group.end)}: "
-                f"shard group {other.id} covers {format_time(after.start)} to {format_time(after.effective_end)}",
+                f"shard group {other.id} covers {format_time(other.start)} to {format_time(other.end)}",
                 value=other.id,
                 rule="shard groups of a policy do not overlap, and points may have been written to the later group",
                 remedy="leave it truncated: queries read both groups",
             )
-    return compare_from
+    return min([group.start, *(other.start for other in others)])
 
 
 # --- Expire and prune
@@ -371,7 +370,7 @@ class PruneShardGroups(Command):
     protection: commands that create groups ignore it. Commands that change this group compare ``mod(group)``, and fail.
 
     In a policy with a max size, the record of the latest group that was deleted for it stays. Late points are refused
-    by its end.
+    by its end. So do the records of the successors of a live, truncated group (`etcdmeta.model.successors`).
 
     Compares: ``mod(group)`` of each group.
     Writes: deletes the groups.
@@ -408,8 +407,9 @@ class PruneShardGroups(Command):
 
 
 def _list_prunable_groups(policy: PolicyView) -> Iterator[ShardGroup]:
-    boundary = find_boundary_group(policy)
-    return (group for group in policy.deleted_groups() if boundary is None or group.id != boundary.id)
+    kept = {span.id for group in policy.truncated_groups() for span in list_deleted_successors(policy, group)}
+    kept |= {boundary.id} if (boundary := find_boundary_group(policy)) else set()
+    return (group for group in policy.deleted_groups() if group.id not in kept)
 
 
 # --- Helpers

@@ -119,7 +119,7 @@ def _describe_doubt(policy: PolicyView, usage: PolicyUsage) -> str:
 
 def _describe_oversized(usage: PolicyUsage) -> str:
     if not (groups := usage.find_oversized()):
-        return f"shard group {usage.newest_id} is the newest that takes points, and stays until a newer one has begun"
+        return f"shard group {usage.groups[-1].id} is among the newest, and stays until a newer one has begun"
     verb = "has" if len(groups) == 1 else "have"
     return (
         f"{name_groups(groups)} {verb} {format_size(add_up(groups).min_bytes)}, but a group counts with at most half "

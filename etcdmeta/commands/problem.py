@@ -36,7 +36,6 @@ _WORDS: Final[Mapping[str, str]] = {
     NodeProblemKind.WORK_FAILS: "background work fails on {nodes}",
     NodeProblemKind.VERSIONS_AHEAD: "versions of points are ahead on {nodes}",
     NodeProblemKind.NO_SERVICES: "services without a leader, reported by {nodes}",
-    NodeProblemKind.NO_ROLLOVER: "shard sizes are not kept, reported by {nodes}",
     NodeProblemKind.NO_TIERING: "old shards do not move, reported by {nodes}",
     ProblemKind.DISK_FILLING: "disk above the high watermark on {nodes}",
     ProblemKind.BUSY: "writes refused under load on {nodes}",

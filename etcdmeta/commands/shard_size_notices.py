@@ -12,7 +12,7 @@ from etcdmeta.model.byte_sizes import format_exact_size
 from etcdmeta.model.durations import DAY, Duration
 from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.group_lengths import choose_length, find_growth
-from etcdmeta.model.names import format_policy, format_size, pluralize
+from etcdmeta.model.names import format_policy, format_size, list_some, pluralize
 from etcdmeta.model.node_preferences import NodePreferences
 from etcdmeta.model.shard_growth import (
     OVERSIZE_FACTOR,
@@ -84,13 +84,10 @@ def _describe_forecast(name: str, settings: RetentionPolicy, growth: float | Non
         forecast = f"the shard groups of {name} already have the least length of {settings.group_duration.influxql()}"
     elif growth:
         length = choose_length(settings, growth, shard_count)
-        forecast = f"at its recent growth, new shard groups of {name} last {Duration(length).influxql()}"
+        forecast = f"at its recent growth, new shard groups of {name} last up to {Duration(length).influxql()}"
     else:
         length = group_lengths.LEAST_LENGTH
-        forecast = (
-            f"{name} has shown no growth yet, so its next shard group lasts up to {settings.group_duration.influxql()}"
-            f"; later ones can be as short as {Duration(length).influxql()}"
-        )
+        forecast = f"{name} has shown no growth yet; its shard groups can be as short as {Duration(length).influxql()}"
     shards = _count_kept_shards(settings, length, shard_count)
     period = f"in {settings.duration.influxql()}" if settings.duration else "a year"
     forecast += f", which makes about {pluralize(shards, 'shard')} {period}"
@@ -109,18 +106,16 @@ def _warn_of_policy(policy: PolicyView, now: int) -> str:
         return obstacle
     policy_name, shard_size = format_policy(policy.database.name, policy.name), format_exact_size(policy.shard_size)
     accept = f"etcdmeta rp alter {quote_arguments(policy_name, options=f'--shard-size {shard_size}')}"
-    return (
-        f"{problem}; no shard can be divided, so set the size again to accept that: `{accept}`; "
-        "a short --shard-duration during a backfill avoids it"
-    )
+    return f"{problem}, as after a jump in the load; no shard can be divided, so accept that with `{accept}`"
 
 
 def _describe_oversized(policy: PolicyView) -> str:
     if not (sizes := list_oversized(policy)):
         return ""
     return (
-        f"{format_policy(policy.database.name, policy.name)} has {pluralize(len(sizes), 'shard')} of up to "
-        f"{format_size(max(sizes))}, over {OVERSIZE_FACTOR} times its shard size of {format_size(policy.shard_size)}"
+        f"{format_policy(policy.database.name, policy.name)} has {pluralize(len(sizes), 'shard')} "
+        f"({list_some(sorted(sizes))}) of up to {format_size(max(sizes.values()))}, over {OVERSIZE_FACTOR} times its "
+        f"shard size of {format_size(policy.shard_size)}"
     )
 
 

@@ -747,8 +747,6 @@ class NodeProblemKind(StrEnum):
     """It has given points versions that its clock has not reached."""
     NO_SERVICES = "no-services"
     """Neither its own agent nor another one runs retention, or prunes the ledger."""
-    NO_ROLLOVER = "no-rollover"
-    """A policy has a shard size or a max size, but the service precreation has no leader."""
     NO_TIERING = "no-tiering"
     """A policy moves its old shards, but the service tiering or plans has no leader."""
 

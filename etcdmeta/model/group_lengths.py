@@ -1,24 +1,27 @@
-"""The rules for a policy with a shard size: which time a new group gets, and when a full group ends.
+"""`GroupPlanner`: which time a new shard group gets.
 
-A *window* is the time that a group gets without a shard size. With one, a new group gets a part of its window that is
-short enough for the recent growth. To truncate each full group instead would not be enough: reads and retention use
-the original range of a truncated group, so the present would depend on all earlier groups of the window. A group is
-therefore truncated only if its shards grow faster than expected.
+A *gap* is the free time around a point, within its slot. A policy without a size gives a new group the whole gap. With
+a shard size or a max size, it gets a part. No rule changes a group afterwards, because a router that has lost etcd
+would not know of it. So each length errs on the short side.
 
 All times are in nanoseconds.
 """
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from functools import cached_property
+from heapq import nlargest
+from typing import Final
 
 from etcdmeta.model.entities import RetentionPolicy
-from etcdmeta.model.retention import MIN_DURATION, group_window
-from etcdmeta.model.shard_growth import LargestShard, find_largest_shard, measure_growth
+from etcdmeta.model.retention import MIN_DURATION, YEAR_ONE
+from etcdmeta.model.shard_growth import measure_growth, measure_surge
 from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.model.timeindex import TimeRange
+from etcdmeta.model.times import MIN_TIME
 
 LEAST_LENGTH = MIN_DURATION
-"""The shortest length of a group.
+"""The shortest length that is planned.
 
 It limits the number of shards if the size is tiny, or a report is wrong. Tests with real nodes replace it. The other
 times of this module are multiples or fractions of it, and their comments assume an hour.
@@ -27,33 +30,12 @@ times of this module are multiples or fractions of it, and their comments assume
 _ROUND_LENGTHS: Final = (1, 2, 3, 6, 12, 24, 48, 72, 168, 336, 672)
 """1, 2, 3, 6 and 12 hours; 1, 2 and 3 days; 1, 2 and 4 weeks."""
 PLANNED_FILL: Final = 0.5
-"""A new group is planned for this part of the size, so that the load can double before the group is truncated."""
-_NEAR_FUTURE: Final = 24
-"""Points up to a day ahead get short groups. Otherwise one client with a wrong time zone would make all groups long."""
-_TRUNCATION_STEPS: Final = 60
-"""A full group ends at the next whole minute, so most writers know of its successor before they need it."""
+"""A new group is planned for this part of the size, so that the load can double."""
+_DAY: Final = 24
+MAX_EXTRA_GROUPS: Final = 500
+"""Of the short groups that a policy gets within ten minutes for the past, and of those that it has far ahead."""
 GROUPS_IN_MAX_SIZE: Final = 10
 """The number of full groups that make up the max size of a policy without a shard size."""
-
-
-class TimeRange(NamedTuple):
-    """The times from ``start`` up to ``end``, which is exclusive."""
-
-    start: int
-    end: int
-
-
-def find_shard_size(policy: RetentionPolicy, shard_count: int) -> int:
-    """Returns the bytes at which a shard is full, in a group with so many shards. 0 if it never is.
-
-    Retention by size deletes whole groups, so these must be small in comparison with the max size.
-    """
-    if policy.shard_size or not policy.max_size:
-        return policy.shard_size
-    return max(1, policy.max_size // GROUPS_IN_MAX_SIZE // shard_count)
-
-
-# --- A new group
 
 
 def find_growth(policy: PolicyView, now: int) -> float | None:
@@ -62,79 +44,94 @@ def find_growth(policy: PolicyView, now: int) -> float | None:
 
 
 def choose_length(policy: RetentionPolicy, growth: float | None, shard_count: int) -> int:
-    """Returns the longest round length that keeps the shards of a new group at half the size, or the whole window."""
-    window, shard_size = policy.group_duration, find_shard_size(policy, shard_count)
-    if not (shard_size and growth):
-        return window
-    longest = PLANNED_FILL * shard_size * shard_count / growth
-    if window <= longest:
-        return window
+    """Returns the longest round length that keeps the shards of a new group at half the size, or the whole slot.
+
+    Retention by size deletes whole groups, so without a shard size, these must be small beside the max size.
+    """
+    group_size = policy.shard_size * shard_count or policy.max_size / GROUPS_IN_MAX_SIZE
+    if not (group_size and growth) or policy.group_duration <= (longest := PLANNED_FILL * group_size / growth):
+        return policy.group_duration
     fitting = (factor * LEAST_LENGTH for factor in _ROUND_LENGTHS if factor * LEAST_LENGTH <= longest)
     return max(fitting, default=LEAST_LENGTH)
 
 
-def choose_time_range(
-    policy: PolicyView, gap: TimeRange, time: int, *, now: int, shard_count: int, is_successor: bool
-) -> TimeRange:
-    """Returns the part of a gap that a new group for ``time`` gets. ``gap``: the free time around it in its window.
+class GroupPlanner:
+    """Plans the groups of a policy at the time ``now``. ``shard_count``: that of a new group; 0 estimates it.
 
-    Only the groups of the present, of the next day, and successors are short. An earlier or a later point gets all
-    of the gap before or after those, because otherwise a single write with few points could need thousands of groups.
+    ``horizon``: the times from then on are *far ahead*. A client with a wrong time zone stays before it.
     """
-    present = time if is_successor else now
-    horizon = present + _NEAR_FUTURE * LEAST_LENGTH
-    if not policy.record.has_short_groups or gap.end <= present or horizon < gap.start:
-        return gap
-    length = choose_length(policy.record, find_growth(policy, now), shard_count)
-    window_start, _ = group_window(time, policy.group_duration)
 
-    def find_short_range(at: int) -> TimeRange:
-        return _find_short_range(gap, at - (at - window_start) % length, length)
+    def __init__(self, policy: PolicyView, now: int, shard_count: int = 0) -> None:
+        self.policy = policy
+        self.horizon = now + _DAY * LEAST_LENGTH
+        self._now = now
+        self._shard_count = shard_count
 
-    first = find_short_range(max(present, gap.start))
-    if time < first.start:
-        return TimeRange(gap.start, first.start)
-    last = find_short_range(min(horizon, gap.end - 1))
-    if time >= last.end:
-        return TimeRange(last.end, gap.end)
-    return find_short_range(time)
+    def choose_range(self, time: int, *, is_successor: bool = False) -> TimeRange:
+        """Returns the range of a new group for a time that has none. Raises `InvalidTime`.
+
+        ``is_successor``: the group is created in advance to follow another one, and not for a point.
+        """
+        gap = self.policy.find_gap(time)
+        if not self.policy.record.has_short_groups:
+            return gap
+        this_hour = self._now - self._now % LEAST_LENGTH
+        if time < this_hour:
+            past = TimeRange(gap.start, min(gap.end, this_hour))
+            return past if self._is_flooded else _cut_round(past, time, self._backfill_length)
+        if time >= self.horizon and not is_successor:  # The load of that time is unknown.
+            return _cut_round(gap, time, LEAST_LENGTH)
+        last = next(self.policy.spans_until(time), None)
+        longest = min(self._present_length, 2 * (last.end - last.start)) if last else LEAST_LENGTH
+        return _cut_evenly(TimeRange(max(gap.start, this_hour), gap.end), time, longest)
+
+    @cached_property
+    def _present_length(self) -> int:
+        """Only a group that has taken the present says something about the load, so no backfill is doubled."""
+        latest = next(self.policy.spans_until(self._now), None)
+        if latest is None or self._find_creation(latest.id) >= latest.end:
+            return LEAST_LENGTH
+        growth = max(find_growth(self.policy, self._now) or 0, measure_surge(self.policy, self._now, LEAST_LENGTH))
+        return min(2 * (latest.end - latest.start), self._fit(growth))
+
+    @cached_property
+    def _backfill_length(self) -> int:
+        growth = find_growth(self.policy, self._now)
+        return self._fit(growth) if growth else _DAY * LEAST_LENGTH
+
+    @cached_property
+    def _is_flooded(self) -> bool:
+        """Whether groups come faster than real data fills them, as with one request that spans years."""
+        newest = nlargest(MAX_EXTRA_GROUPS, self.policy.group_ids())
+        return len(newest) == MAX_EXTRA_GROUPS and self._find_creation(newest[-1]) > self._now - LEAST_LENGTH // 6
+
+    def _fit(self, growth: float) -> int:
+        latest = next(self.policy.spans_until(self._now), None)
+        estimate = self.policy.shards_per_group or (self.policy.snapshot.group(latest.id).shard_count if latest else 1)
+        return choose_length(self.policy.record, growth, self._shard_count or estimate)
+
+    def _find_creation(self, group_id: int) -> int:
+        """Returns when a group was created. If all its owners have changed since, the result is too late."""
+        shards = self.policy.snapshot.group(group_id).shards
+        return min((owner.since or MIN_TIME for shard in shards for owner in shard.owners), default=MIN_TIME)
 
 
-def _find_short_range(gap: TimeRange, round_start: int, length: int) -> TimeRange:
-    """Fits a round range into a gap. Neither the result nor a remainder of the gap is shorter than an hour.
+def _cut_round(gap: TimeRange, time: int, length: int) -> TimeRange:
+    """Returns the part of a gap around ``time`` that lies in one round range, such as a day."""
+    start = time - (time - YEAR_ONE) % length
+    return TimeRange(max(gap.start, start), min(gap.end, start + length))
 
-    A gap of less than an hour is returned whole.
+
+def _cut_evenly(gap: TimeRange, time: int, longest: int) -> TimeRange:
+    """Divides a gap into the fewest parts of whole hours that are at most ``longest``, and returns that of ``time``.
+
+    Equal parts leave no short rest at the end of a slot, from which the lengths would have to double again.
     """
-    start = min(round_start, gap.end - LEAST_LENGTH)
-    if start - gap.start < LEAST_LENGTH:
-        start = gap.start
-    end = max(round_start + length, start + LEAST_LENGTH)
-    if gap.end - end < LEAST_LENGTH:
-        end = gap.end
-    return TimeRange(start, end)
-
-
-# --- A full group
-
-
-class Rollover(NamedTuple):
-    """A group must end at the time ``at``, because its ``largest`` shard has reached the size."""
-
-    group_id: int
-    at: int
-    largest: LargestShard
-
-
-def find_rollover(policy: PolicyView, now: int) -> Rollover | None:
-    """Returns where to truncate the group of the present. None if it is not full, or ends by that time anyway."""
-    span = next(policy.spans_until(now), None) if policy.record.has_short_groups else None
-    if span is None:
-        return None
-    step = LEAST_LENGTH // _TRUNCATION_STEPS
-    at = max(now - now % step + step, span.start + LEAST_LENGTH)
-    if at >= span.end:
-        return None
-    largest = find_largest_shard(policy.snapshot, span.id)
-    if largest is None or largest.size < find_shard_size(policy.record, largest.shard_count):
-        return None
-    return Rollover(span.id, at, largest)
+    start = gap.start
+    while True:
+        hours = -((start - gap.end) // LEAST_LENGTH)
+        parts = -(-hours // max(1, longest // LEAST_LENGTH))
+        end = gap.end if gap.end - start <= longest else min(gap.end, start - (-hours // parts) * LEAST_LENGTH)
+        if time < end:
+            return TimeRange(start, end)
+        start = end

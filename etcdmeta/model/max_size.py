@@ -7,6 +7,7 @@ Groups are deleted by reported numbers and without a person, so every doubt keep
 - Groups of the future neither count nor are deleted, because the clock of a client may be years ahead.
 - A group counts with at most half the max size. Otherwise a large one would be deleted as soon as it has ended, with
   points that are minutes old. The newest group, which is usually that of the present, is never deleted.
+- A truncated group may have points up to its original end, so it is not deleted before the groups that end sooner.
 - Above twice its max size, a policy loses nothing unless an operator confirms it. Real growth is gradual, so the only
   copy of a shard, or every node, may report too much.
 
@@ -30,7 +31,7 @@ _PLAUSIBLE_FACTOR: Final = 2
 
 
 class GroupSize(NamedTuple):
-    """A live group with one copy of each of its shards. ``end`` is its effective end."""
+    """A live group with one copy of each of its shards. ``end`` is its original end, also if it is truncated."""
 
     id: int
     start: int
@@ -42,15 +43,15 @@ class GroupSize(NamedTuple):
 class PolicyUsage:
     """The sizes of a policy's live groups, in comparison with a max size that is not 0.
 
-    - ``groups``: those that have begun, in the order of their effective ends. That is the order of their deletion.
+    - ``groups``: those that have begun, in the order of their ends. That is the order of their deletion.
     - ``future``: the others.
-    - ``newest_id``: the latest group that has begun, and accepts points. None if there is none.
+    - ``kept_from``: the groups that end then or later always stay. These are the newest, and those that have not ended.
     """
 
     max_size: int
     groups: Sequence[GroupSize]
     future: Sequence[GroupSize]
-    newest_id: int | None
+    kept_from: int
 
     @property
     def size(self) -> SizeTotal:
@@ -67,7 +68,7 @@ class PolicyUsage:
         counted = sum(map(self._count, self.groups))
         excess = []
         for group in self.groups:
-            if counted <= self.max_size or group.id == self.newest_id:
+            if counted <= self.max_size or group.end >= self.kept_from:
                 break
             excess.append(group)
             counted -= self._count(group)
@@ -103,14 +104,19 @@ def measure_usage(policy: PolicyView, now: int, max_size: int = 0) -> PolicyUsag
         max_size=max_size or policy.max_size,
         groups=[group for group in groups if group.start <= now],
         future=[group for group in groups if group.start > now],
-        newest_id=None if newest is None else newest.id,
+        kept_from=now + 1 if newest is None else min(now + 1, newest.end),
     )
 
 
 def _measure_groups(policy: PolicyView) -> Sequence[GroupSize]:
-    measure = policy.snapshot.least_group_size
-    groups = (GroupSize(span.id, span.start, span.end, measure(span.id)) for span in policy.spans())
+    measure = partial(policy.snapshot.derive_from_group_sizes, compute=_add_up_smallest_copies)
+    ends = {group.id: group.end for group in policy.truncated_groups()}
+    groups = (GroupSize(span.id, span.start, ends.get(span.id, span.end), measure(span.id)) for span in policy.spans())
     return sorted(groups, key=lambda group: (group.end, group.start, group.id))
+
+
+def _add_up_smallest_copies(shards: list[list[int]]) -> SizeTotal:
+    return SizeTotal(sum(min(sizes, default=0) for sizes in shards), unknown=shards.count([]))
 
 
 def find_oldest_time(policy: PolicyView) -> int | None:
@@ -138,16 +144,20 @@ def find_boundary_group(policy: PolicyView) -> ShardGroup | None:
 
 
 def find_start_by_size(policy: PolicyView, now: int) -> int:
-    """Returns the earliest time for which the policy takes a new group, as far as its max size decides that.
+    """Returns the earliest time of which the policy takes points, as far as its max size decides that.
 
     That is the start of the first live group after the `find_boundary_group`. A group for a gap before it would be the
     next to be deleted, too, and could reach back into the deleted time.
     """
-    boundary = find_boundary_group(policy)
-    if boundary is None or boundary.effective_end > now:  # The clocks may have been ahead during the deletion.
-        return MIN_TIME
-    starts = (span.start for span in policy.spans() if boundary.effective_end <= span.start <= now)
-    return min(starts, default=boundary.effective_end)
+    starts = policy.snapshot.derive_from_sizes(("starts", policy.id), partial(_list_starts, policy))
+    return max((start for start in starts if start <= now), default=MIN_TIME)  # The clocks may have been ahead.
+
+
+def _list_starts(policy: PolicyView) -> list[int]:
+    if (boundary := find_boundary_group(policy)) is None:
+        return []
+    end = boundary.effective_end
+    return [end, min((span.start for span in policy.spans() if span.start >= end), default=end)]
 
 
 def find_deleted_for_size(snapshot: Snapshot, shard_ids: Iterable[int]) -> dict[int, int]:

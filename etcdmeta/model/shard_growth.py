@@ -2,30 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
 from etcdmeta.model.cluster_size import ClusterSize
-from etcdmeta.model.durations import DAY, MINUTE
+from etcdmeta.model.durations import MINUTE, WEEK
 from etcdmeta.model.shard_index import ShardRef
 from etcdmeta.model.snapshot import PolicyView, Snapshot
-from etcdmeta.model.states import SERVING_STATUSES
 from etcdmeta.model.timeindex import Span
 
 _RECENT_GROUPS: Final = 3
-_RECENT_TIME: Final = DAY
-"""The time for which a group counts as recent.
-
-Without it, three short groups of a quiet night would be followed by a long one, which overflows in the morning.
-"""
-OVERSIZE_FACTOR: Final = 4
-"""A shard is *oversized* above this multiple of its policy's shard size.
-
-A full group is truncated after one period of the reports and 11 minutes, which is 3 hours among 1,000 nodes. So a
-shard of the present stays below this factor, unless it grows by more than the size in an hour.
-"""
+_RECENT_TIME: Final = WEEK
+"""The time for which a group counts as recent. Otherwise a quiet weekend would plan the group for Monday."""
+OVERSIZE_FACTOR: Final = 2
+"""A shard is *oversized* above this multiple of its policy's shard size. That is four times what was planned."""
 _REPORT_PATIENCE: Final = 15 * MINUTE
 """Three periods of the reports of sizes, in a small cluster."""
 
@@ -33,7 +25,6 @@ _REPORT_PATIENCE: Final = 15 * MINUTE
 class LargestShard(NamedTuple):
     """The largest shard of a group that has ``shard_count`` shards. ``size`` is in bytes."""
 
-    shard_id: int
     size: int
     shard_count: int
 
@@ -47,18 +38,15 @@ class UnmeasuredShard(NamedTuple):
 
 def find_largest_shard(snapshot: Snapshot, group_id: int) -> LargestShard | None:
     """Returns the shard with the greatest `Snapshot.shard_size`, or None if all are unknown. It builds no models."""
-    shards = snapshot.decoder.group_placements(snapshot.tables.groups[group_id][0])
-    copies = (
-        LargestShard(shard_id, size, len(shards))
-        for shard_id, statuses in shards
-        for node_id, status in statuses.items()
-        if status in SERVING_STATUSES and (size := snapshot.copy_size(shard_id, node_id)) is not None
-    )
-    return max(copies, key=lambda copy: copy.size, default=None)
+    return snapshot.derive_from_group_sizes(group_id, _find_largest)
+
+
+def _find_largest(shards: list[list[int]]) -> LargestShard | None:
+    return LargestShard(max(chain(*shards)), len(shards)) if any(shards) else None
 
 
 def list_recent_groups(policy: PolicyView, now: int) -> Iterator[Span]:
-    """Yields the groups that have taken the points of the last day, and at least the last three."""
+    """Yields the groups that have taken the points of the last week, and at least the last three."""
     for count, span in enumerate(policy.spans_until(now)):
         if count >= _RECENT_GROUPS and span.end <= now - _RECENT_TIME:
             return
@@ -73,16 +61,30 @@ def measure_growth(policy: PolicyView, now: int, least_length: int) -> float | N
 
     A group counts as having lasted at least ``least_length``, because the first bytes of a shard are mostly overhead.
     """
-    rates = []
-    for span in list_recent_groups(policy, now):
-        if largest := find_largest_shard(policy.snapshot, span.id):
-            elapsed = min(span.end, now) - span.start
-            rates.append(largest.size * largest.shard_count / max(elapsed, least_length))
-    return max(rates, default=None)
+    measured = filter(None, (_measure_group(policy, span, now) for span in list_recent_groups(policy, now)))
+    return max((size / max(elapsed, least_length) for size, elapsed in measured), default=None)
 
 
-def list_oversized(policy: PolicyView) -> Sequence[int]:
-    """Returns the sizes of the policy's oversized shards.
+def measure_surge(policy: PolicyView, now: int, least_length: int) -> float:
+    """Returns the growth that the latest group may have reached by now. An unknown size counts as 0.
+
+    Its average hides a load that has jumped just before its end. So whatever it has beyond the growth of the group
+    before it counts as written within ``least_length``.
+    """
+    measured = (_measure_group(policy, span, now) or (0, 1) for span in policy.spans_until(now))
+    (size, elapsed), (size_before, length_before) = next(measured, (0, 1)), next(measured, (0, 1))
+    usual = size_before / length_before
+    return usual + max(0, size - usual * elapsed) / least_length
+
+
+def _measure_group(policy: PolicyView, span: Span, now: int) -> tuple[int, int] | None:
+    """Returns the bytes with which a group counts, and for how long it has taken points. None if they are unknown."""
+    largest = find_largest_shard(policy.snapshot, span.id)
+    return largest and (largest.size * largest.shard_count, min(span.end, now) - span.start)
+
+
+def list_oversized(policy: PolicyView) -> Mapping[int, int]:
+    """Returns the sizes of the policy's oversized shards, by their ids.
 
     Only groups that were created since the policy's last change count. Earlier ones were made for other settings, and
     no shard can be divided, so they could otherwise keep the cluster degraded for ever.
@@ -90,16 +92,16 @@ def list_oversized(policy: PolicyView) -> Sequence[int]:
     return policy.snapshot.derive_from_sizes(("oversized", policy.id), partial(_find_oversized, policy))
 
 
-def _find_oversized(policy: PolicyView) -> list[int]:
+def _find_oversized(policy: PolicyView) -> dict[int, int]:
     snapshot, limit = policy.snapshot, OVERSIZE_FACTOR * policy.shard_size
     if not 0 < limit < snapshot.derive_from_sizes("largest", snapshot.largest_copy_size):
-        return []
+        return {}
     sizes, groups, changed_at = snapshot.size_sums().by_shard, snapshot.tables.groups, policy.mod_revision
-    return [
-        size
+    return {
+        shard_id: size
         for _, group_id, shard_id in _list_shards(policy)
         if (size := sizes.get(shard_id, 0)) > limit and groups[group_id][2] > changed_at  # its create revision
-    ]
+    }
 
 
 def _list_shards(policy: PolicyView) -> Iterator[ShardRef]:

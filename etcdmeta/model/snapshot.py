@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
+from itertools import islice
 from typing import Any, NamedTuple, TypeVar, cast
 
 from etcdmeta.errors import (
@@ -87,7 +88,7 @@ from etcdmeta.model.tables import (
     Row,
     Tables,
 )
-from etcdmeta.model.timeindex import Span
+from etcdmeta.model.timeindex import Span, TimeRange
 from etcdmeta.model.times import MAX_TIME, AnyTime, to_time
 from etcdmeta.model.unreachable import find_beginning, is_unreachable
 from etcdmeta.model.verification_record import Verification
@@ -114,12 +115,12 @@ class Snapshot:
 
     __slots__ = (
         "_by_file_reports",
+        "_by_group_sizes",
         "_by_sizes",
         "_cache",
         "_capabilities",
         "_cluster",
         "_derived",
-        "_least_group_sizes",
         "_live",
         "cached_owner_counts",
         "decoder",
@@ -150,8 +151,8 @@ class Snapshot:
         """The results of `derive_from_sizes`."""
         self._by_file_reports: dict[Hashable, Any] = {}
         self._derived: dict[Hashable, Any] = {}
-        self._least_group_sizes: dict[bytes, SizeTotal] = {}
-        """By the stored value of the group, which contains its id."""
+        self._by_group_sizes: dict[Hashable, Any] = {}
+        """By the function, and by the stored value of the group, which contains its id."""
         self.cached_owner_counts: OwnerCounts | None = None
         """The result of `owner_counts` if it is already known."""
 
@@ -168,8 +169,8 @@ class Snapshot:
         if tables.file_reports is old.file_reports and tables.nodes is old.nodes and tables.cluster is old.cluster:
             new._by_file_reports = self._by_file_reports
         # Each change of a group leaves an outdated entry, so the entries are given up when they outnumber the groups.
-        if tables.sizes is old.sizes and len(self._least_group_sizes) <= 2 * len(tables.groups):
-            new._least_group_sizes = self._least_group_sizes
+        if tables.sizes is old.sizes and len(self._by_group_sizes) <= 4 * len(tables.groups):
+            new._by_group_sizes = self._by_group_sizes
         return new
 
     # --- The cluster
@@ -371,7 +372,8 @@ class Snapshot:
         view, points = self.policy(database, policy), list(points)
         hashes = self._hash_points(points, series)
         by_group: dict[int, defaultdict[int, list[P]]] = {}
-        missing: dict[Hashable, list[P]] = {}
+        missing: defaultdict[TimeRange, list[P]] = defaultdict(list)
+        gap = TimeRange(0, 0)
         # The group of the previous point. Nearly all points of a batch are in the same one.
         start, end, shard_count = 0, 0, 0
         by_shard: dict[int, list[P]] = {}
@@ -379,7 +381,8 @@ class Snapshot:
             if not start <= point.time < end:
                 group = view.group_at(point.time)
                 if group is None:
-                    missing.setdefault(view.identify_gap(point.time), []).append(point)
+                    gap = gap if gap.start <= point.time < gap.end else view.find_gap(point.time)
+                    missing[gap].append(point)
                     continue
                 start, end, shard_count = group.start, group.effective_end, group.shard_count
                 by_shard = by_group.setdefault(group.id, defaultdict(list))
@@ -845,21 +848,21 @@ class Snapshot:
         sizes = (self.copy_size(shard_id, owner.node_id) for owner in self.shard(shard_id).serving_owners())
         return max((size for size in sizes if size is not None), default=None)
 
-    def least_group_size(self, group_id: int) -> SizeTotal:
-        """The sum of a live group's shards, each with its smallest known copy that serves. A max size counts this.
+    def derive_from_group_sizes(self, group_id: int, compute: Callable[[list[list[int]]], T]) -> T:
+        """The result of ``compute`` for the known sizes of the serving copies of each shard in a live group.
 
         It builds no models. Following snapshots keep the result until that group or any size changes.
         """
         value, *_ = self.tables.groups[group_id]
-        if (total := self._least_group_sizes.get(value)) is None:
-            sizes = [self._find_smallest_copy(*shard) for shard in self.decoder.group_placements(value)]
-            total = self._least_group_sizes[value] = SizeTotal(sum(filter(None, sizes)), unknown=sizes.count(None))
-        return total
+        if (compute, value) not in self._by_group_sizes:
+            sizes = [self._list_serving_sizes(*shard) for shard in self.decoder.group_placements(value)]
+            self._by_group_sizes[compute, value] = compute(sizes)
+        result: T = self._by_group_sizes[compute, value]
+        return result
 
-    def _find_smallest_copy(self, shard_id: int, statuses: Mapping[int, str]) -> int | None:
+    def _list_serving_sizes(self, shard_id: int, statuses: Mapping[int, str]) -> list[int]:
         serving = (node_id for node_id, status in statuses.items() if status in SERVING_STATUSES)
-        sizes = (self.copy_size(shard_id, node_id) for node_id in serving)
-        return min((size for size in sizes if size is not None), default=None)
+        return [size for node_id in serving if (size := self.copy_size(shard_id, node_id)) is not None]
 
     def node_size(self, node_id: int) -> SizeTotal:
         """The sum of the copies that a node owns, with any status. Deleted groups and leftover files do not count."""
@@ -1234,14 +1237,22 @@ class PolicyView:
         # A group that was truncated at its start accepts no points, and ends there.
         return serving | {group_id for start, _, group_id in self._table.truncated if start > time}
 
-    def identify_gap(self, time: int) -> Hashable:
-        """A value that is equal for two times without a group if no group, and no end of a slot, lies between them.
+    def find_gap(self, time: int) -> TimeRange:
+        """The part of its slot around a time without a group that no live group covers. Raises `InvalidTime`."""
+        start, end = group_window(time, self.group_duration)
+        # As in InfluxDB, a group that was truncated at its start accepts no points, but a gap still ends there.
+        serving, truncated = self._table.serving, self._table.truncated
+        start = max([start, *(span.end for span in islice(serving.until(time), 1))])
+        start = max([start, *(span.start for span in islice(truncated.until(time), 1))])
+        return TimeRange(start, truncated.find_next_start(time, serving.find_next_start(time, end)))
 
-        Raises `InvalidTime`.
-        """
-        # A group that was truncated at its start accepts no points, but a new group still ends there.
-        earlier_starts = self._table.serving.count_until(time) + self._table.truncated.count_until(time)
-        return group_window(time, self.group_duration), earlier_starts
+    def truncated_groups(self) -> Iterator[ShardGroup]:
+        """The live groups that are truncated, in order of time."""
+        return self._decode_groups([*self._table.truncated])
+
+    def deleted_spans(self) -> Iterable[tuple[int, int, int]]:
+        """The start, the original end and the id of each of the `deleted_groups`. Nothing is decoded."""
+        return self._table.deleted
 
     def groups(self, *, include_deleted: bool = False) -> Iterator[ShardGroup]:
         """The shard groups in order of time."""

@@ -11,6 +11,13 @@ Entry = tuple[int, int, int]
 """start, end (exclusive), id."""
 
 
+class TimeRange(NamedTuple):
+    """The times with ``start <= time < end``."""
+
+    start: int
+    end: int
+
+
 class Span(NamedTuple):
     """An entry with named fields."""
 
@@ -67,10 +74,11 @@ class TimeIndex:
         for i in range(bisect_right(starts, time) - 1, -1, -1):
             yield Span(starts[i], ends[i], ids[i])
 
-    def count_until(self, time: int) -> int:
-        """The number of entries that start at or before ``time``."""
+    def find_next_start(self, time: int, limit: int) -> int:
+        """The first start after ``time``, or ``limit`` if that is earlier."""
         starts, _, _ = self._columns
-        return bisect_right(starts, time)
+        i = bisect_right(starts, time)
+        return min(starts[i], limit) if i < len(starts) else limit
 
     def update(self, removed: Collection[Entry], added: Collection[Entry]) -> TimeIndex:
         """A copy without the entries ``removed``, which must exist, and with the entries ``added``."""

@@ -10,7 +10,7 @@ from typing import Generic
 
 from etcdmeta import clock
 from etcdmeta.model.routing import AnySeries, Route
-from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.times import AnyTime
 from etcdmeta.replication.reads import ShardFinder, ShardRead
 from etcdmeta.replication.sends import (
@@ -61,18 +61,14 @@ class AsyncRouter(Generic[P]):
         min_copies: int | None = None,
         timeout: float = DEFAULT_WRITE_TIMEOUT_SECONDS,
         series: Callable[[P], AnySeries] | None = None,
-        split: Callable[[PolicyView, list[P]], list[P]] | None = None,
         route: Callable[[Snapshot, P], Route | None] | None = None,
     ) -> None:
         """See `Router.write`.
 
-        With ``split``, a point may stand for a batch of many. Each time before the router finds their shards, it calls
-        that function, which returns the same data in batches that each belong to one shard or one missing group.
-
         With ``route``, that function finds the shard of each point, for example by its id. None leaves the point out.
         """
         write = Write(
-            self._store.sync, self._monitor, database, policy, points, min_copies, timeout, series, split, route
+            self._store.sync, self._monitor, database, policy, points, min_copies, timeout, series, route=route
         )
         await self._run_rounds(write)
 

@@ -1,19 +1,19 @@
-"""Creates the shard groups that points lack, in few transactions."""
+"""Finds the shard groups that points lack, and creates them in few transactions."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 
 from etcdmeta.commands.group import CreateShardGroup
-from etcdmeta.errors import CommandTooLarge, PointsRefused
-from etcdmeta.model.clocks import limit_by_peer_clocks, peer_clocks
-from etcdmeta.model.max_size import find_start_by_size
-from etcdmeta.model.names import format_size
-from etcdmeta.model.retention import FOREVER, group_window
-from etcdmeta.model.routing import MissingGroup
-from etcdmeta.model.snapshot import PolicyView, Snapshot
-from etcdmeta.model.times import MIN_TIME, format_time, guess_other_unit, to_time
+from etcdmeta.errors import CommandTooLarge, InvalidInput
+from etcdmeta.model.routing import MissingGroup, Route
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.timeline import Timeline
+from etcdmeta.model.times import MIN_TIME, format_time, guess_other_unit
+from etcdmeta.replication.sends import P
 from etcdmeta.store import MetaStore
 
 log = logging.getLogger("etcdmeta.replication")
@@ -21,12 +21,45 @@ log = logging.getLogger("etcdmeta.replication")
 GROUPS_PER_COMMIT = 32
 
 
+def divide_by_time(
+    timeline: Timeline, routed: Iterable[tuple[Route | MissingGroup, list[P]]]
+) -> Iterator[tuple[Route | MissingGroup | InvalidInput, list[P]]]:
+    """Yields the results of `Snapshot.route_all`, but the points that the policy does not take with their refusal."""
+    for route, points in routed:
+        if isinstance(route, Route) and timeline.keeps(route.group.start):
+            yield route, points
+            continue
+        alike = defaultdict[tuple[bool, bool], list[P]](list)
+        for point in points:
+            alike[timeline.keeps(point.time), point.time >= timeline.horizon].append(point)
+        for part in alike.values():
+            own = route if isinstance(route, Route) else replace(route, at=min(point.time for point in part))
+            yield timeline.find_refusal(part[0].time) or own, part
+
+
+def list_new_groups(timeline: Timeline, gaps: Sequence[tuple[MissingGroup, list[P]]]) -> list[MissingGroup]:
+    """Returns the groups to create next for the points of some gaps.
+
+    Of short groups, these are only as many as fit into one commit, because they can change the plan for the others.
+    """
+    if not timeline.policy.record.has_short_groups:
+        return [gap for gap, _ in gaps]
+    missing, end = list[MissingGroup](), MIN_TIME
+    for time in sorted({point.time for _, points in gaps for point in points}):
+        if time >= end and len(missing) < GROUPS_PER_COMMIT:
+            missing.append(replace(gaps[0][0], at=time))
+            end = timeline.find_end(time)
+    return missing
+
+
 def create_group(store: MetaStore, snapshot: Snapshot, missing: MissingGroup, timeout: Callable[[], float]) -> None:
     """Create the group that points lack in a consistent snapshot.
 
-    Raises the errors of `check_group_is_allowed` and of the store.
+    Raises the errors of `Timeline.find_refusal` and of the store.
     """
-    check_group_is_allowed(snapshot, missing, store.internal.clock.now())
+    timeline = Timeline(snapshot.policy(missing.database, missing.policy), store.internal.clock.now())
+    if refusal := timeline.find_refusal(missing.at):
+        raise refusal
     create_groups(store, [missing], timeout)
 
 
@@ -65,49 +98,3 @@ def _warn_of_other_unit(created: Sequence[MissingGroup]) -> None:
                 unit.nanoseconds,
             )
             return
-
-
-def check_group_is_allowed(snapshot: Snapshot, missing: MissingGroup, now: int) -> None:
-    """Raises `InvalidTime` and `PointsRefused`."""
-    to_time(missing.at)  # it refuses seconds that were taken for nanoseconds
-    policy = snapshot.policy(missing.database, missing.policy)
-    if missing.at < _find_start_by_age(snapshot, policy, now):
-        rule = "retention would delete them at once"
-        remedy = "check the precision of the times, or use a policy that keeps data for longer"
-    elif missing.at < (start := find_start_by_size(policy, now)):
-        rule = f"its max size of {format_size(policy.max_size)} keeps no points before {format_time(start)}"
-        remedy = "check the precision of the times, or raise the max size"
-    else:
-        return
-    raise PointsRefused(
-        f"points beyond retention policy {policy.name!r}, such as that of {format_time(missing.at)}",
-        value=missing.at,
-        rule=rule,
-        remedy=remedy,
-    )
-
-
-def is_beyond_retention(snapshot: Snapshot, missing: MissingGroup, now: int) -> bool:
-    return missing.at < find_retention_start(snapshot, snapshot.policy(missing.database, missing.policy), now)
-
-
-def find_retention_start(snapshot: Snapshot, policy: PolicyView, now: int) -> int:
-    """The earliest time whose new group would be neither expired, nor the next to be deleted for the max size."""
-    return max(_find_start_by_age(snapshot, policy, now), find_start_by_size(policy, now))
-
-
-def _find_start_by_age(snapshot: Snapshot, policy: PolicyView, now: int) -> int:
-    """The earliest time whose new group would not be expired.
-
-    Like the service that deletes groups, this does not trust ``now`` if the clocks of the nodes are earlier.
-    """
-    if policy.duration == FOREVER:
-        return MIN_TIME
-    if clocks := peer_clocks(snapshot, 0):
-        now = limit_by_peer_clocks(now, clocks)
-    # A group is kept while its end, which is exclusive, is no older than the duration.
-    last_expired_end = max(MIN_TIME, now - policy.duration - 1)
-    window_start, _ = group_window(last_expired_end, policy.group_duration)
-    # A new group ends where the next one starts. So a time before any of these starts would get an expired one.
-    starts = (group.start for group in policy.groups_between(window_start, last_expired_end))
-    return max([window_start, *starts])

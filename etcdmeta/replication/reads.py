@@ -20,6 +20,7 @@ from etcdmeta.model.restore_doubts import RESTORE_RULE, is_merging, is_settled, 
 from etcdmeta.model.routing import AnySeries, to_series_hashes
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.starts_record import DoubtReport
+from etcdmeta.model.successors import list_deleted_successors
 from etcdmeta.model.times import MIN_TIME, YEAR_1971, AnyTime, format_time, guess_other_unit, to_time
 from etcdmeta.records import keys
 from etcdmeta.replication.tickets import (
@@ -41,11 +42,21 @@ class ShardRead(NamedTuple):
     """A shard to read. Each of the ``owners`` has all its points: ask them in this order until one answers.
 
     Those that cannot serve reads now come last. Damaged ones follow only if no intact owner is live.
+    ``left_out``: the times of a truncated group whose later writes are deleted, by their starts.
     """
 
     group: ShardGroup
     shard: Shard
     owners: tuple[Destination, ...]
+    left_out: tuple[tuple[int, int], ...] = ()
+
+    def ranges(self, start: int, end: int) -> list[tuple[int, int]]:
+        """The parts of a range to read from this shard, as start and end. Usually that is the whole range."""
+        ranges = []
+        for gap_start, gap_end in self.left_out:
+            ranges.append((start, min(end, gap_start)))
+            start = max(start, gap_end)
+        return [(low, high) for low, high in (*ranges, (start, end)) if low < high]
 
 
 class _Rank(NamedTuple):
@@ -116,7 +127,8 @@ class ShardFinder:
         self, snapshot: Snapshot, groups: Iterable[ShardGroup], series: Iterable[AnySeries] | None, consistent: bool
     ) -> list[ShardRead]:
         """Like `find`, for some of the groups of `find_groups`."""
-        reads = self._find_reads(snapshot, groups, series, consistent)
+        found = self._find_reads(snapshot, groups, series, consistent)
+        reads = [read if read.group.truncated_at is None else _with_left_out(snapshot, read) for read in found]
         if consistent or self._freshness is None or self._freshness().state is FollowerState.LIVE:
             return reads
         return [read._replace(owners=tuple(map(_without_revision, read.owners))) for read in reads]
@@ -155,6 +167,11 @@ class ShardFinder:
                     self._groups, self._shard_count = {}, 0
                 self._shard_count += len(known.choices)
             self._groups[key] = known
+
+
+def _with_left_out(snapshot: Snapshot, read: ShardRead) -> ShardRead:
+    successors = list_deleted_successors(snapshot.policy_of(read.group), read.group)
+    return read._replace(left_out=tuple((span.start, span.end) for span in successors))
 
 
 def _without_revision(owner: Destination) -> Destination:

@@ -125,9 +125,9 @@ class Router(Generic[P]):
     ) -> list[ShardRead]:
         """The shards that may have points from ``start`` (inclusive) to ``end`` (exclusive), with their owners.
 
-        Read each shard from one owner, inside `Gate.read`. Truncated groups count with their original span, so a point
-        that was written twice can be in two of the shards. With ``series``, a list of keys or hashes, the result has
-        only the shards of these.
+        Read each shard from one owner, inside `Gate.read`, and only in its `ShardRead.ranges`. Truncated groups count
+        with their original span, so a point that was written twice can be in two of the shards. With ``series``, a list
+        of keys or hashes, the result has only the shards of these.
 
         This takes one read from etcd. ``consistent`` False uses the cache instead: that works without etcd, but can
         miss a new group, or name an owner that has missed writes.

@@ -22,8 +22,9 @@ from etcdmeta.model.catch_up import FAR_BEHIND, NO_ANSWER, STORES_NOTHING
 from etcdmeta.model.doubts import find_report
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.routing import AnySeries, MissingGroup, Route
-from etcdmeta.model.snapshot import PolicyView, Snapshot
-from etcdmeta.replication.groups import check_group_is_allowed, create_groups, is_beyond_retention
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.timeline import Timeline
+from etcdmeta.replication.groups import create_groups, divide_by_time, list_new_groups
 from etcdmeta.replication.lateness import Lateness
 from etcdmeta.replication.marks import commit_marks, describe_failed_send, find_objector
 from etcdmeta.replication.parts import Part
@@ -52,6 +53,7 @@ class Write(Generic[P]):
     """The state of one call of `Router.write`. Only `update_metadata` blocks.
 
     Unless it ``is_patient``, it does not try again when all owners have answered, and errors have left too few copies.
+    With ``split``, a point may stand for many. Before each routing, that function divides them by shard and by time.
     """
 
     def __init__(
@@ -64,7 +66,7 @@ class Write(Generic[P]):
         min_copies: int | None,
         timeout: float,
         series: Callable[[P], AnySeries] | None = None,
-        split: Callable[[PolicyView, list[P]], list[P]] | None = None,
+        split: Callable[[Timeline, list[P]], list[P]] | None = None,
         route: Callable[[Snapshot, P], Route | None] | None = None,
         *,
         is_patient: bool = True,
@@ -83,6 +85,8 @@ class Write(Generic[P]):
         self._parts = [Part(list(points))]
         self._total = len(self._parts[0].points)
         self._snapshot = self._before_sends = store.latest()
+        self._began_at = store.internal.clock.now()
+        """All rounds judge the age of the points by this time, so that none expires after some owners have it."""
         self._sends: list[Send[P]] = []
         """Those that are not abandoned."""
         self._marks: defaultdict[tuple[int, str], dict[Mark, Part[P]]] = defaultdict(dict)
@@ -121,6 +125,9 @@ class Write(Generic[P]):
         parts, sends = list[Part[P]](), list[Send[P]]()
         for earlier in self._open_parts():
             for route, points in self._route(earlier.points):
+                if isinstance(route, EtcdMetaError):  # A cache that is behind may have an outdated duration.
+                    parts.append(Part(points, None, route, is_final=self._has_read_consistent))
+                    continue
                 parts.append(part := Part(points, route, earlier.cause, checked=earlier.checked))
                 if isinstance(route, Route):
                     part.min_copies = self._min_copies or self._find_default_min_copies(route)
@@ -130,13 +137,14 @@ class Write(Generic[P]):
     def _find_default_min_copies(self, route: Route) -> int:
         return route.shard.min_copies(self._snapshot.policy_of(route.group).replicas)
 
-    def _route(self, points: list[P]) -> list[tuple[Route | MissingGroup, list[P]]]:
+    def _route(self, points: list[P]) -> Iterable[tuple[Route | MissingGroup | EtcdMetaError, list[P]]]:
         if self._find_route is not None:
             return [(route, [point]) for point in points if (route := self._find_route(self._snapshot, point))]
+        timeline = self._make_timeline()
         if self._split is not None:
-            points = self._split(self._snapshot.policy(self._database, self._policy), points)
+            points = self._split(timeline, points)
         try:
-            return self._snapshot.route_all(self._database, self._policy, points, series=self._series)
+            routed = self._snapshot.route_all(self._database, self._policy, points, series=self._series)
         except (TypeError, AttributeError):
             # The types are checked only now, because that costs more than routing.
             if self._series is None:
@@ -144,6 +152,10 @@ class Write(Generic[P]):
             else:
                 _check_times(points)
             raise
+        return divide_by_time(timeline, routed)
+
+    def _make_timeline(self) -> Timeline:
+        return Timeline(self._snapshot.policy(self._database, self._policy), self._began_at)
 
     def _prepare_sends(self, part: Part[P], route: Route, earlier: Part[P]) -> Iterator[Send[P]]:
         owners = route.write_set
@@ -322,6 +334,8 @@ class Write(Generic[P]):
             with self._noting_errors(doubtful):
                 self._read_consistent()
         self._create_groups()
+        if self._has_read_consistent and any(part.route is None for part in doubtful):
+            return  # The next round decides about them.
         snapshot = self._snapshot
         with self._noting_errors(self._open_parts()):
             snapshot = self._store.latest()
@@ -330,9 +344,7 @@ class Write(Generic[P]):
     def _may_be_misrouted(self, part: Part[P]) -> bool:
         """Whether a consistent read can tell the write something about this part that it does not know."""
         if isinstance(part.route, MissingGroup):
-            now = self._store.internal.clock.now()
-            is_refused = is_beyond_retention(self._snapshot, part.route, now) or self._needs_more_than_replicas()
-            return is_refused and not self._has_read_consistent
+            return self._needs_more_than_replicas() and not self._has_read_consistent
         if any(to not in part.checked for to in part.find_stale_routes()):
             return True
         return not self._has_read_consistent and not self._only_waits(part)
@@ -349,15 +361,16 @@ class Write(Generic[P]):
         for part in self._open_parts():
             if isinstance(part.route, MissingGroup) and not self._may_be_misrouted(part):
                 with self._noting_errors([part]):
-                    self._check_group(part.route)
+                    self._check_min_copies()
                     wanted[part] = part.route
-        with self._noting_errors(wanted):
-            create_groups(self._store, list(wanted.values()), self._begin_call)
+        if wanted:
+            with self._noting_errors(wanted):
+                missing = list_new_groups(self._make_timeline(), [(gap, part.points) for part, gap in wanted.items()])
+                create_groups(self._store, missing, self._begin_call)
 
-    def _check_group(self, missing: MissingGroup) -> None:
+    def _check_min_copies(self) -> None:
         """Raises `InvalidInput`. It decides by the cache that has been checked, if the write has checked it."""
         snapshot = self._store.latest() if self._has_read_consistent else self._snapshot
-        check_group_is_allowed(snapshot, missing, self._store.internal.clock.now())
         replicas = find_max_replicas(snapshot.policy(self._database, self._policy))
         if self._min_copies is not None and self._min_copies > replicas:
             raise _too_many_copies(self._min_copies, replicas)

@@ -59,9 +59,6 @@ def describe_excess(policy: PolicyView, usage: PolicyUsage) -> str:
 def _describe_groups(policy: PolicyView, usage: PolicyUsage, when: str) -> str:
     excess = usage.find_excess()
     period = format_period(min(group.start for group in excess), excess[-1].end)
-    latest_end = max(policy.snapshot.part_of_group(group.id).end for group in excess)
-    if latest_end > excess[-1].end:
-        period += f", and any points until {format_period_start(latest_end)} that were written before a truncation"
     name, size = format_policy(policy.database.name, policy.name), describe_total(add_up(excess), "shard", "shards")
     return (
         f"{name} loses {len(excess):,} of its {pluralize(len(usage.groups), 'shard group')} {when} ({size}, {period})"

@@ -22,8 +22,8 @@ _MAX_GROUPS_OF_KIND = 3
 class NodeProblemItem(Item):
     """Something that a live node cannot do. The report ends by itself when its cause has ended.
 
-    - ``kind``: writes-fail, reads-fail, unreachable, check-hangs, work-fails, versions-ahead, no-services,
-      no-rollover, or no-tiering.
+    - ``kind``: writes-fail, reads-fail, unreachable, check-hangs, work-fails, versions-ahead, no-services, or
+      no-tiering.
     - ``text``: the problem with its cause. ``nextStep``: what to do.
     - ``failsClients``: whether the requests of the node's clients keep failing, which is critical.
     - ``nodeIds``, ``databases``: some of the other nodes, and of the databases, that it concerns.
@@ -92,8 +92,6 @@ class ReportedProblem:
                 return f"versions of points are ahead until {until}{self._name_databases()}: overwrites may not apply"
             case NodeProblemKind.NO_SERVICES:
                 return f"no agent runs these services, so old data is not deleted: {problem.detail}"
-            case NodeProblemKind.NO_ROLLOVER:
-                return f"shards can exceed the shard size of their policy: {problem.detail}"
             case NodeProblemKind.NO_TIERING:
                 return f"old shards do not move: {problem.detail}"
         return f"{reporters}: {problem.kind}: {problem.detail}"
@@ -128,8 +126,6 @@ class ReportedProblem:
                 return self._describe_step_for_versions()
             case NodeProblemKind.NO_SERVICES:
                 return 'Start an agent with --services all, or in Python with services=("all",).'
-            case NodeProblemKind.NO_ROLLOVER:
-                return "Let an agent run the service precreation, as with --services all."
             case NodeProblemKind.NO_TIERING:
                 return "Let an agent run the services tiering and plans, as with --services all."
         return f"Read the log of {reporters}."

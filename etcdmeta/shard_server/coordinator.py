@@ -75,12 +75,13 @@ class Coordinator:
 
     async def query(self, database: str, policy: str, question: Question, timeout: float) -> list[bytes]:
         find_shards = partial(self._router.shards_between, database, policy)
-        ask_owner = partial(self._peers.query, question=question, timeout=timeout)
         answer_bytes = 0
 
-        async def ask(shard: ShardRead) -> list[bytes]:
+        async def ask(part: tuple[ShardRead, tuple[int, int]]) -> list[bytes]:
             nonlocal answer_bytes
-            find_owners = partial(find_current_owners, shard, question.start, question.end, find_shards)
+            shard, (start, end) = part
+            ask_owner = partial(self._peers.query, question=Question(start, end, question.request), timeout=timeout)
+            find_owners = partial(find_current_owners, shard, start, end, find_shards)
             failover = Failover(shard, ask_owner, find_owners, self._slow_owners, self._times.page_timeout)
             async with aclosing(failover):
                 found = await failover.next_page()
@@ -90,8 +91,9 @@ class Coordinator:
             return found
 
         async def ask_all() -> list[bytes]:
-            by_shard = await map_in_parallel(ask, await find_shards(question.start, question.end))
-            return [answer for found in by_shard for answer in found]
+            shards = await find_shards(question.start, question.end)
+            parts = [(shard, times) for shard in shards for times in shard.ranges(question.start, question.end)]
+            return [answer for found in await map_in_parallel(ask, parts) for answer in found]
 
         return await run_with_deadline(ask_all, timeout)
 

@@ -11,10 +11,9 @@ from etcdmeta.commands.node import DrainNode, LabelNode, UpdateNode
 from etcdmeta.commands.node_selector_notices import warn_of_node_selectors
 from etcdmeta.commands.plan import StartPlan
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy
-from etcdmeta.commands.rollover import RollOverShardGroup
 from etcdmeta.commands.shard import AssignOwner, BeginCopy, FailOwner, RemoveOwner, SetOwnerStatus
 from etcdmeta.errors import DatabaseExists, InvalidInput, PolicyExists
-from etcdmeta.model.durations import DAY, HOUR, WEEK, Duration
+from etcdmeta.model.durations import HOUR, WEEK, Duration
 from etcdmeta.model.labels import MAX_LABELS, to_node_selector
 from etcdmeta.model.plans import Move
 from etcdmeta.model.states import OwnerStatus
@@ -136,16 +135,13 @@ def test_the_record_of_a_policy_can_be_hashed_pickled_and_copied_but_not_changed
         record.node_selector["disk"] = "hdd"
 
 
-def test_precreation_and_rollover_use_the_matching_nodes():
+def test_precreation_uses_the_matching_nodes():
     cluster = make_cluster()
-    alter(cluster, node_selector=HDD, shard_size="1000B")
-    first = cluster.add_group(MONDAY)
+    alter(cluster, node_selector=HDD)
+    cluster.add_group(MONDAY)
     cluster.now = MONDAY + WEEK - HOUR
     cluster.run(PrecreateShardGroups(until=cluster.now + 2 * HOUR))
-    cluster.now = MONDAY + DAY
-    report(cluster, first, 2000)
-    cluster.run(RollOverShardGroup(group_id=first.id))
-    assert list(map(list_owners, cluster.snapshot.groups())) == [[3, 4]] * 3
+    assert list(map(list_owners, cluster.snapshot.groups())) == [[3, 4]] * 2
 
 
 # --- What setting it says

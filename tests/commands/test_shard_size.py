@@ -11,7 +11,6 @@ from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import PrecreateShardGroups, TruncateShardGroups
 from etcdmeta.commands.node import DrainNode
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy
-from etcdmeta.commands.rollover import RollOverShardGroup
 from etcdmeta.commands.shard import FailOwner
 from etcdmeta.commands.shard_size_notices import warn_of_shard_sizes
 from etcdmeta.commands.sizes import ReportSizes
@@ -19,7 +18,7 @@ from etcdmeta.errors import NodesRequired
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, SECOND, WEEK, Duration
 from etcdmeta.model.retention import group_window, is_expired
 from etcdmeta.model.snapshot import Snapshot
-from etcdmeta.replication.groups import find_retention_start
+
 from tests.commands.conftest import MONDAY, SimulatedCluster
 
 MIB = 2**20

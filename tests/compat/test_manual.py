@@ -7,6 +7,7 @@ DELIBERATE_BREAKS = {
     "command check: --critical-shards",
     "import etcdmeta.commands.hold: ReportMerge",
     "import etcdmeta.commands.hold: RequestMerge",
+    "import etcdmeta.commands.rollover: RollOverShardGroup",
     "program etcdmeta.reference: --http-auth",
     "program etcdmeta.reference: --http",
     "programs: etcdmeta.reference.to_sqlite",

@@ -75,7 +75,6 @@ from etcdmeta.commands.replication import BeginCatchUp, MarkMissedWrites, SetGat
 from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore
 from etcdmeta.commands.restore_doubts import DoubtShard, RecallNode, ReportShortfall
 from etcdmeta.commands.retarget import RetargetMoves
-from etcdmeta.commands.rollover import RollOverShardGroup
 from etcdmeta.commands.shard import (
     AssignOwner,
     BeginCopy,
@@ -231,11 +230,10 @@ def create_base() -> Base:
             ),
         ),
     )
-    full = _create_full_group(cluster)
+    _create_full_groups(cluster)
     confirmation = _drop_unseen(cluster)
     requests = (
         (confirmation, CreateDatabase(name="dropped"), SetQueryUse(node_id=8, runs_no_queries=True)),
-        (RollOverShardGroup(group_id=full),),
         (CreateShardGroup(database="sized", at=NOW + 2 * DAY),),
         (AlterPolicy(database="sized", name="autogen", shard_size=0, max_size=15 * 10**5),),
         (ExpireBySize(now=NOW, database="sized", policy="autogen"),),
@@ -274,11 +272,8 @@ def _drop_unseen(cluster: LocalCluster) -> ConfirmDrops:
     return ConfirmDrops(node_id=2, drop_ids=tuple(list_snapshot(cluster).tables.drops))
 
 
-def _create_full_group(cluster: LocalCluster) -> int:
-    """Returns the id of a group of the present whose shard has exceeded the shard size of its policy.
-
-    Two earlier groups are as large.
-    """
+def _create_full_groups(cluster: LocalCluster) -> None:
+    """Creates three groups whose shards exceed the shard size of their policy."""
     _execute(cluster, (CreateDatabase(name="sized", shards_per_group=1, shard_size=parse_size("1000B")),))
     for weeks_ago in range(3):
         _execute(cluster, (CreateShardGroup(database="sized", at=NOW - weeks_ago * 7 * DAY),))
@@ -287,7 +282,6 @@ def _create_full_group(cluster: LocalCluster) -> int:
     for node_id in {shard.owners[0].node_id for shard in shards}:
         sizes = {shard.id: 10**6 for shard in shards if shard.owner(node_id)}
         _execute(cluster, tuple(ReportSizes.split(node_id, 1, [0], sizes)))
-    return groups[-1].id
 
 
 def _commands_on_failed_copies(lost: int, degraded: int, last: int) -> tuple[Command, ...]:

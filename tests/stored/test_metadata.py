@@ -142,7 +142,7 @@ def test_a_committed_operation_is_recognised(stored):
     assert (outcome.revision, outcome.result["group_ids"]) == (operation["revision"], [1])
 
 
-REMOVED_COMMANDS = {"request merge", "report merge"}
+REMOVED_COMMANDS = {"request merge", "report merge", "roll over shard group"}
 """Nobody can repeat them; see changes.md."""
 
 

@@ -10,7 +10,8 @@ from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from etcdmeta.model.entities import ShardGroup
-from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.timeline import Timeline
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
 from etcdmeta.replication import AsyncRouter, Destination, ShardRead
 from etcdmeta.replication.sends import DEFAULT_SENDS_PER_NODE, SendMonitor
@@ -60,7 +61,7 @@ class BatchRouter(AsyncRouter[RoutedRows]):
         parts: list[RoutedRows],
         options: WriteOptions,
         *,
-        split: Callable[[PolicyView, list[RoutedRows]], list[RoutedRows]] = split_parts,
+        split: Callable[[Timeline, list[RoutedRows]], list[RoutedRows]] = split_parts,
         is_patient: bool = True,
     ) -> None:
         """Like `write`. For ``is_patient``, see `Write`."""

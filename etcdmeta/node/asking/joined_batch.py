@@ -17,7 +17,7 @@ from etcdmeta import clock
 from etcdmeta.dataplane.asking.parallel import run_all
 from etcdmeta.dataplane.bisection import Bisection
 from etcdmeta.errors import EtcdMetaError, InvalidTime, NotAcknowledged, PointsRefused, ShardUnavailable
-from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.model.timeline import Timeline
 from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
 from etcdmeta.node.asking.outcome import Outcome
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
@@ -120,7 +120,7 @@ class JoinedBatch:
 
     async def _look_for_refused_writes(self, part: RoutedRows) -> None:
         """A refusal does not say which rows it means, so this tries fewer and fewer writes."""
-        if self._rows.policy.group_id_at(part.time) is None:
+        if self._rows.timeline.find_refusal(part.time):
             # All of them may be expired, but the error of each names its own time.
             singles = map(part.with_rows, self._split_by_write(part).values())
             await run_all(self._store(single, self._latest_deadline) for single in singles)
@@ -241,9 +241,9 @@ def _may_try_halves(cause: EtcdMetaError | None, deadline: float) -> bool:
     return isinstance(cause, ShardUnavailable) and clock.monotonic() < deadline
 
 
-def _keep_whole(policy: PolicyView, parts: list[RoutedRows]) -> list[RoutedRows]:
+def _keep_whole(timeline: Timeline, parts: list[RoutedRows]) -> list[RoutedRows]:
     """For the router. It would wait for all the shards of one call."""
-    divided = split_parts(policy, parts)
+    divided = split_parts(timeline, parts)
     if len(divided) > 1:
         raise _Divided(divided)
     return divided

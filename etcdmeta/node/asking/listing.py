@@ -9,12 +9,11 @@ import pyarrow as pa
 
 from etcdmeta.dataplane.asking.parallel import map_in_parallel
 from etcdmeta.node.asking.querying import run_query
-from etcdmeta.node.asking.reading import RowReader, WantedRows
+from etcdmeta.node.asking.reading import Part, RowReader, WantedRows
 from etcdmeta.node.data.listings import Listing, make_listing
 from etcdmeta.node.data.queries import Question
 from etcdmeta.node.storage.answer_memory import AnswerMemory, report_memory
 from etcdmeta.node.wire.peers import Peers
-from etcdmeta.replication import ShardRead
 from etcdmeta.threads import run_in_thread
 
 _MEMORY_SHARES = 4
@@ -42,22 +41,23 @@ class ClusterListing:
     async def _ask_all(self, timeout: float) -> pa.Table:
         listing = make_listing(self._only)
         whole = await self._reader.find_whole(self._wanted)
-        await map_in_parallel(partial(self._add_answer, listing, timeout), whole.shards)
+        parts = [Part([shard], *times) for shard in whole.shards for times in shard.ranges(whole.start, whole.end)]
+        await map_in_parallel(partial(self._add_answer, listing, timeout), parts)
         return await run_in_thread(listing.result)
 
-    async def _add_answer(self, listing: Listing, timeout: float, shard: ShardRead) -> None:
+    async def _add_answer(self, listing: Listing, timeout: float, part: Part) -> None:
         """Joins each answer at once, because group after group has much the same series."""
         with self._shard_answers.open_place() as place:
             if self._shard_answers.is_crowded:  # This list is probably as large, so a first attempt would be wasted.
                 await self._shard_answers.wait_until_alone(place)
-            await place.run(partial(self._ask_and_add, listing, timeout, shard))
+            await place.run(partial(self._ask_and_add, listing, timeout, part))
         report_memory(self, listing.merged_bytes)
 
-    async def _ask_and_add(self, listing: Listing, timeout: float, shard: ShardRead) -> None:
+    async def _ask_and_add(self, listing: Listing, timeout: float, part: Part) -> None:
         wanted = self._wanted
-        question = Question(self._only.encode(), wanted.start, wanted.end, wanted.selection, is_listing=True)
+        question = Question(self._only.encode(), part.start, part.end, wanted.selection, is_listing=True)
         ask_owner = partial(self._peers.query, question=question, timeout=timeout)
-        answer = await self._reader.ask_owners(wanted, shard, ask_owner)
+        answer = await self._reader.ask_owners(wanted, part.shards[0], ask_owner)
         report_memory(pa.Table, answer.nbytes)  # An owner on this node has reported only what it had merged.
         async with self._adding:
             await run_in_thread(listing.add, answer)

@@ -28,8 +28,6 @@ class Outcome:
         self.has_stored_rows = False
         self.stopped_by: EtcdMetaError | None = None
         """Why no further batch is sent."""
-        self.expiry: PointsRefused | None = None
-        """The router's refusal of expired points. It has asked etcd before that, so the cache can judge the others."""
         self.failures: list[tuple[Sequence[int], EtcdMetaError]] = []
         self._taken = 0
         self._failed_in_piece: set[int] = set()

@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 
 from etcdmeta.errors import ConcurrentDeletion, EtcdMetaError
 from etcdmeta.model.routing import may_be_series_key, to_series_hash
-from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.model.timeline import Timeline
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.asking.routed_rows import ROUTED_SCHEMA, RoutedRows, split_parts
 from etcdmeta.node.data.batches import TRUE, drop_unused_names, int64, time_range
@@ -105,20 +105,10 @@ class Piece:
         )
         return ConcurrentDeletion(refusal.message, value=refusal.value, rule=refusal.rule, remedy=remedy)
 
-    def take_without_group(self, policy: PolicyView, end: int) -> list[pa.RecordBatch]:
-        """Takes the unsent rows before ``end`` for which no shard group exists."""
-        taken, kept = [], []
-        for rows in self.unsent:
-            lacks_group = _find_times_without_group(rows, policy, end)
-            taken.append(rows.filter(lacks_group))
-            kept.append(rows.filter(pc.invert(lacks_group)) if lacks_group.true_count else rows)
-        self.unsent = deque(filter(None, kept))
-        return taken
-
-    def take_batch(self, policy: PolicyView | None, budget: PageBudget) -> list[RoutedRows]:
+    def take_batch(self, timeline: Timeline | None, budget: PageBudget) -> list[RoutedRows]:
         """Takes as many rows and shard groups as their owners can store within one timeout, split by their shards.
 
-        The router would split them, too, but on the event loop. ``policy`` is None if the cache does not have it.
+        The router would split them, too, but on the event loop. ``timeline``: None if the cache lacks the policy.
         """
         if not self.unsent:
             return []
@@ -127,12 +117,12 @@ class Piece:
         if count < len(rows):
             self.unsent.appendleft(rows[count:])
         batch = self.route(rows[:count])
-        if policy is None:
+        if timeline is None:
             return [batch]
-        parts = list(batch.split_by_group(policy, GROUPS_PER_COMMIT))
+        parts = list(batch.split_by_group(timeline, GROUPS_PER_COMMIT))
         if len(parts) > GROUPS_PER_COMMIT:
             self.unsent.appendleft(parts.pop().rows)
-        return split_parts(policy, parts)
+        return split_parts(timeline, parts)
 
 
 def _flatten_fields(points: pa.RecordBatch) -> tuple[pa.Array, pa.Array, pa.Array]:
@@ -140,16 +130,6 @@ def _flatten_fields(points: pa.RecordBatch) -> tuple[pa.Array, pa.Array, pa.Arra
     lists = points["fields"].view(_LISTS_OF_FIELDS)
     names, values = lists.flatten().flatten()
     return names, values, lists.value_parent_indices()
-
-
-def _find_times_without_group(rows: pa.RecordBatch, policy: PolicyView, end: int) -> pa.BooleanArray:
-    times = rows["time"]
-    first, last = time_range(rows)
-    lacks_group = pc.less(times, int64(end))
-    for group in policy.groups_between(first, min(last, end - 1)) if first < end else ():
-        is_outside = pc.or_(pc.less(times, int64(group.start)), pc.greater_equal(times, int64(group.effective_end)))
-        lacks_group = pc.and_(lacks_group, is_outside)
-    return lacks_group
 
 
 def read_pieces(source: PointSource) -> Iterator[Piece]:

@@ -6,10 +6,9 @@ Only a merged read can tell which row is the newer one, so it replaces the owner
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
-from itertools import pairwise
+from collections.abc import Awaitable, Callable
 
-from etcdmeta.node.asking.reading import Part, by_overlapping_groups
+from etcdmeta.node.asking.reading import Part
 
 Trim = Callable[[Part], Awaitable[Part | None]]
 """Narrows a part to the times from its first selected row to its last one. None if it has no such row."""
@@ -18,18 +17,9 @@ Trim = Callable[[Part], Awaitable[Part | None]]
 async def divide(whole: Part, trim: Trim) -> list[Part]:
     """An owner can answer a part with one shard. A part with several needs a merged read."""
     parts: list[Part] = []
-    for span in _cut_at_edges_of_groups(whole):
+    for span in whole.cut_at_edges():
         parts += await _divide_span(span, trim)
     return [part for part in parts if part.start < part.end]
-
-
-def _cut_at_edges_of_groups(whole: Part) -> Iterator[Part]:
-    """Each group of a span covers all its times."""
-    for shards in by_overlapping_groups(whole.shards):
-        edges = {max(shard.group.start, whole.start) for shard in shards}
-        edges |= {min(shard.group.end, whole.end) for shard in shards}
-        for start, end in pairwise(sorted(edges)):
-            yield Part([shard for shard in shards if shard.group.start <= start < shard.group.end], start, end)
 
 
 async def _divide_span(span: Part, trim: Trim) -> list[Part]:

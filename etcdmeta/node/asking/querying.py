@@ -51,7 +51,7 @@ class ClusterQuery:
         answers: list[pa.Table] = []
         for step in await self._find_steps():
             # Without any shard, the node's own storage answers for no rows. So the result still has its columns.
-            parts = await divide(step, self._trim) or [step]
+            parts = await divide(step, self._trim) or [step._replace(shards=[])]
             answers = await map_in_parallel(partial(self._collect_answer, timeout=timeout), parts)
             if any(map(_has_value, answers)):
                 break

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, aclosing
 from functools import partial
+from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
@@ -45,6 +46,18 @@ class Part(NamedTuple):
     start: int
     end: int
 
+    def cut_at_edges(self) -> Iterator[Part]:
+        """Yields parts in which each shard is read for all the times, the oldest first."""
+        for shards in _join_overlapping(self.shards, attrgetter("group")):
+            ranges = [
+                (shard, times)
+                for shard in shards
+                for times in shard.ranges(max(shard.group.start, self.start), min(shard.group.end, self.end))
+            ]
+            for start, end in pairwise(sorted({edge for _, times in ranges for edge in times})):
+                if covering := [shard for shard, (low, high) in ranges if low <= start < high]:
+                    yield Part(covering, start, end)
+
 
 class RowReader:
     """Finds the shards of reads and queries, and asks their owners. It remembers which of them are slow."""
@@ -59,9 +72,9 @@ class RowReader:
         """Yields the wanted rows as `DatabaseNode.read` describes them. With ``part``, only those in that part."""
         if part is None:
             part = await self.find_whole(wanted)
-        for shards in by_overlapping_groups(part.shards):
+        for span in part.cut_at_edges():
             async with AsyncExitStack() as open_readers:
-                readers = [self._open_reader(wanted, part, shard) for shard in shards]
+                readers = [self._open_reader(wanted, span, shard) for shard in span.shards]
                 for reader in readers:
                     open_readers.push_async_callback(reader.aclose)
                 merger = PageMerger([reader.next_page for reader in readers])
@@ -112,12 +125,8 @@ class RowReader:
         return await find_current_owners(shard, wanted.start, wanted.end, find_shards)
 
 
-def by_overlapping_groups(shards: Sequence[ShardRead]) -> Iterator[list[ShardRead]]:
-    """Yields the shards that must be read at once, because their rows interleave. The oldest come first."""
-    return _join_overlapping(shards, attrgetter("group"))
-
-
 def _join_overlapping(items: Sequence[T], group_of: Callable[[T], ShardGroup]) -> Iterator[list[T]]:
+    """Yields the items whose groups overlap, so that their rows interleave. The oldest come first."""
     together: list[T] = []
     end = 0
     for item in sorted(items, key=lambda item: group_of(item).start):

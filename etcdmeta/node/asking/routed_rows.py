@@ -9,8 +9,8 @@ from operator import methodcaller
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.model.retention import group_window
 from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.model.timeline import Timeline
 from etcdmeta.node.data.batches import ROW_SCHEMA, Batch, join_batches, time_range
 
 ROUTED_SCHEMA = ROW_SCHEMA.append(pa.field("position", pa.int64()))
@@ -35,15 +35,15 @@ class RoutedRows:
         """For a part of the rows."""
         return RoutedRows(rows, self.hashes, self.series_hash, self._shard_count)
 
-    def split_by_group(self, policy: PolicyView, limit: int | None = None) -> Iterator[RoutedRows]:
-        """One part for each shard group, existing or missing. After ``limit`` parts, one more has all later rows."""
-        if self._last_time < _find_end_of_group(policy, self.time):
+    def split_by_group(self, timeline: Timeline, limit: int | None = None) -> Iterator[RoutedRows]:
+        """One part for each range of `Timeline.find_end`. After ``limit`` parts, one more has all later rows."""
+        if self._last_time < timeline.find_end(self.time):
             yield self
             return
         rest = self.rows.take(pc.sort_indices(self.rows["time"]))
         parts = 0
         while rest and parts != limit:
-            end = _find_end_of_group(policy, rest["time"][0].as_py())
+            end = timeline.find_end(rest["time"][0].as_py())
             count = bisect_left(rest["time"], end, key=methodcaller("as_py"))
             yield self.with_rows(rest[:count])
             rest = rest[count:]
@@ -65,20 +65,10 @@ class RoutedRows:
             yield RoutedRows(self.rows.filter(pc.equal(remainders, remainder)), self.hashes, remainder.as_py(), count)
 
 
-def _find_end_of_group(policy: PolicyView, time: int) -> int:
-    """The times from this one up to the result have the same group, or lack the same one."""
-    group = policy.group_at(time)
-    if group is not None:
-        return group.effective_end
-    _, end = group_window(time, policy.group_duration)
-    later_starts = [other.start for other in policy.groups_between(time, end - 1) if other.start > time]
-    return min(later_starts, default=end)
-
-
-def split_parts(policy: PolicyView, parts: Sequence[RoutedRows]) -> list[RoutedRows]:
+def split_parts(timeline: Timeline, parts: Sequence[RoutedRows]) -> list[RoutedRows]:
     """For the router. It does no work on the rows of a part that already fits one shard."""
-    of_groups = [of_group for part in parts for of_group in part.split_by_group(policy)]
-    return [of_shard for of_group in of_groups for of_shard in of_group.split_by_shard(policy)]
+    of_groups = [of_group for part in parts for of_group in part.split_by_group(timeline)]
+    return [of_shard for of_group in of_groups for of_shard in of_group.split_by_shard(timeline.policy)]
 
 
 def join_parts(parts: Sequence[RoutedRows]) -> Batch:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from etcdmeta.dataplane.bisection import Bisection
-from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.model.timeline import Timeline
 from etcdmeta.node.asking.batch_router import WriteOptions
 from etcdmeta.node.asking.outcome import Outcome
 from etcdmeta.node.asking.pieces import Piece
@@ -72,7 +72,7 @@ class JoinedRows(NamedTuple):
     Their positions are those in ``piece``. There, each write has its points from its item of ``starts`` on.
     """
 
-    policy: PolicyView
+    timeline: Timeline
     writes: Sequence[SmallWrite]
     starts: Sequence[int]
     piece: Piece
@@ -86,12 +86,12 @@ class Joined(NamedTuple):
     alone: list[SmallWrite]
 
 
-def join_writes(writes: Sequence[SmallWrite], policy: PolicyView | None, budget: PageBudget) -> Joined:
+def join_writes(writes: Sequence[SmallWrite], timeline: Timeline | None, budget: PageBudget) -> Joined:
     """Converts the writes. One that is invalid, or needs several batches, is left alone. This blocks.
 
-    ``policy`` is None if the cache does not have it.
+    ``timeline`` is None if the cache lacks the policy.
     """
-    if policy is None:
+    if timeline is None:
         return Joined([], list(writes))
     joined = Joined([], [])
     by_form: defaultdict[Hashable, list[SmallWrite]] = defaultdict(list)
@@ -101,26 +101,26 @@ def join_writes(writes: Sequence[SmallWrite], policy: PolicyView | None, budget:
         except Exception:  # noqa: BLE001 - only this write may meet it, when it is alone
             joined.alone.append(write)
     for alike in by_form.values():
-        converted = _convert_alike(alike, policy, budget)
+        converted = _convert_alike(alike, timeline, budget)
         joined.together.extend(converted.together)
         joined.alone.extend(converted.alone)
     return joined
 
 
-def _convert_alike(writes: Sequence[SmallWrite], policy: PolicyView, budget: PageBudget) -> Joined:
+def _convert_alike(writes: Sequence[SmallWrite], timeline: Timeline, budget: PageBudget) -> Joined:
     """Converts writes of one form. The search for invalid ones splits the others, so it converts those again."""
-    searched = _convert_by_halving(writes, policy, budget)
+    searched = _convert_by_halving(writes, timeline, budget)
     if not searched.alone or len(searched.together) < 2:
         return searched
     left_alone = set(searched.alone)
-    others = _convert_by_halving([write for write in writes if write not in left_alone], policy, budget)
+    others = _convert_by_halving([write for write in writes if write not in left_alone], timeline, budget)
     return Joined(others.together, [*searched.alone, *others.alone])
 
 
-def _convert_by_halving(writes: Sequence[SmallWrite], policy: PolicyView, budget: PageBudget) -> Joined:
+def _convert_by_halving(writes: Sequence[SmallWrite], timeline: Timeline, budget: PageBudget) -> Joined:
     joined, search = Joined([], []), Bisection(writes)
     for some in chain.from_iterable(search):
-        if (rows := _try_to_convert(some, policy, budget)) is not None:
+        if (rows := _try_to_convert(some, timeline, budget)) is not None:
             joined.together.append(rows)
         elif len(some) == 1:
             joined.alone.extend(some)
@@ -129,7 +129,7 @@ def _convert_by_halving(writes: Sequence[SmallWrite], policy: PolicyView, budget
     return joined
 
 
-def _try_to_convert(writes: Sequence[SmallWrite], policy: PolicyView, budget: PageBudget) -> JoinedRows | None:
+def _try_to_convert(writes: Sequence[SmallWrite], timeline: Timeline, budget: PageBudget) -> JoinedRows | None:
     """None if one of the writes is invalid, or if they are too much for one piece or for their batches."""
     try:
         (points,) = _open_together(writes).read()
@@ -143,11 +143,11 @@ def _try_to_convert(writes: Sequence[SmallWrite], policy: PolicyView, budget: Pa
     for page in _cut_between_writes(piece, starts, budget):
         if page is None:
             return None
-        of_groups = list(piece.route(page).split_by_group(policy, GROUPS_PER_COMMIT))
+        of_groups = list(piece.route(page).split_by_group(timeline, GROUPS_PER_COMMIT))
         if len(of_groups) > GROUPS_PER_COMMIT:
             return None
-        parts += split_parts(policy, of_groups)
-    return JoinedRows(policy, writes, starts, piece, parts)
+        parts += split_parts(timeline, of_groups)
+    return JoinedRows(timeline, writes, starts, piece, parts)
 
 
 def _open_together(writes: Sequence[SmallWrite]) -> PointSource:

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from etcdmeta.dataplane.asking.parallel import run_all
 from etcdmeta.dataplane.backlogs import Sender
 from etcdmeta.errors import EtcdMetaError, NodeBusy, NotAcknowledged, PointsRefused, Unavailable
-from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.model.timeline import Timeline
 from etcdmeta.node.asking import small_writes
 from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
 from etcdmeta.node.asking.join_queue import JoinQueue
@@ -33,7 +33,7 @@ from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.tables.conversion import open_table
 from etcdmeta.node.tables.wide import TableLayout
 from etcdmeta.node.wire.deletion_peers import RowsDeleted
-from etcdmeta.replication.groups import GROUPS_PER_COMMIT, find_retention_start
+from etcdmeta.replication.groups import GROUPS_PER_COMMIT
 from etcdmeta.replication.sends import check_min_copies, check_positive
 from etcdmeta.replication.write import MAX_ETCD_CALLS, MAX_WAIT_SHARE, SPARE_ETCD_RULE
 from etcdmeta.store import MetaStore
@@ -156,7 +156,7 @@ class PointWriter:
     async def _write_joined(self, writes: Sequence[SmallWrite]) -> None:
         options = max((write.options for write in writes), key=attrgetter("timeout"))
         threads = self._threads_of_small
-        joined = await threads.run(join_writes, writes, self._find_policy(options), self._choose_budget())
+        joined = await threads.run(join_writes, writes, self._find_timeline(options), self._choose_budget())
         for write in joined.alone:
             write.leave_alone()
         await run_all(
@@ -220,16 +220,11 @@ class PointWriter:
     async def _write_piece(self, piece: Piece, write: _LoneWrite) -> None:
         options, outcome = write.options, write.outcome
         outcome.begin_piece(piece.end)
-        has_removed_expired = False
         while outcome.stopped_by is None:
-            if outcome.expiry is not None and not has_removed_expired:
-                expired = await write.threads.run(self._take_expired, piece, options)
-                outcome.add_failure(expired, outcome.expiry)
-                has_removed_expired = True
-            policy = self._find_policy(options)
-            take_batch = partial(piece.take_batch, policy, self._choose_budget())
+            timeline = self._find_timeline(options)
+            take_batch = partial(piece.take_batch, timeline, self._choose_budget())
             batch = take_batch() if write.is_tiny else await write.threads.run(take_batch)
-            await self._write_batch(piece, batch, policy, write)
+            await self._write_batch(piece, batch, timeline, write)
             if not piece.unsent:
                 break
         if outcome.stopped_by is not None:
@@ -241,10 +236,10 @@ class PointWriter:
             self._on_acknowledged(options.database, points)
 
     async def _write_batch(
-        self, piece: Piece, batch: list[RoutedRows], policy: PolicyView | None, write: _LoneWrite
+        self, piece: Piece, batch: list[RoutedRows], timeline: Timeline | None, write: _LoneWrite
     ) -> None:
         options, outcome = write.options, write.outcome
-        new_groups = 0 if policy is None else sum(policy.group_id_at(part.time) is None for part in batch)
+        new_groups = 0 if timeline is None else sum(_needs_group(timeline, part.time) for part in batch)
         if new_groups and outcome.new_groups >= MAX_NEW_GROUPS:
             outcome.add_failure([part.rows for part in batch], _too_many_groups(outcome.new_groups))
             return
@@ -264,8 +259,6 @@ class PointWriter:
                         await self._refuse_deleted(piece, part.rows, cause.tombstones, write)
                     continue
                 outcome.add_failure([part.rows for part in parts], cause)
-                if isinstance(cause, PointsRefused) and self._lack_groups(parts, options):
-                    outcome.expiry = cause  # An owner may refuse points too, but only those that have a group.
         if failed_rows < sum(len(part.rows) for part in batch):
             outcome.has_stored_rows = True
             outcome.new_groups += new_groups
@@ -280,28 +273,16 @@ class PointWriter:
         if deleted := rows.filter(covered):
             write.outcome.add_failure([deleted], await write.threads.run(piece.explain_deletion, deleted, tombstones))
 
-    def _lack_groups(self, parts: Sequence[RoutedRows], options: WriteOptions) -> bool:
-        policy = self._find_policy(options)
-        return policy is not None and any(policy.group_id_at(part.time) is None for part in parts)
-
-    def _take_expired(self, piece: Piece, options: WriteOptions) -> list[pa.RecordBatch]:
-        """Takes the rows out of the piece whose groups would be expired.
-
-        The router would ask etcd again for each batch of them. This blocks.
-        """
+    def _find_timeline(self, options: WriteOptions) -> Timeline | None:
         try:
-            snapshot = self._store.latest()
-            policy = snapshot.policy(options.database, options.policy)
-        except EtcdMetaError:
-            return []  # The router reports it.
-        start = find_retention_start(snapshot, policy, self._store.internal.clock.now())
-        return piece.take_without_group(policy, start)
-
-    def _find_policy(self, options: WriteOptions) -> PolicyView | None:
-        try:
-            return self._store.latest().policy(options.database, options.policy)
+            policy = self._store.latest().policy(options.database, options.policy)
         except EtcdMetaError:
             return None  # the router asks etcd, and reports the error
+        return Timeline(policy, self._store.internal.clock.now())
+
+
+def _needs_group(timeline: Timeline, time: int) -> bool:
+    return timeline.policy.group_id_at(time) is None and not timeline.find_refusal(time)
 
 
 def _too_many_groups(count: int) -> EtcdMetaError:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import pyarrow.compute as pc
 
+from etcdmeta.model.timeindex import TimeRange as TimeRange  # noqa: PLC0414 - the storages take it from here
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
 from etcdmeta.node.data.batches import (
     NO_ROWS,
@@ -33,15 +34,6 @@ DIGEST_BYTES = 16
 EMPTY_DIGEST = hashlib.sha256().digest()[:DIGEST_BYTES]
 """That of a window without rows."""
 _PIECE_BYTES = 4_000_000
-
-
-class TimeRange(NamedTuple):
-    """The times with ``start <= time < end``."""
-
-    start: int
-    end: int
-
-
 ALL_TIMES = TimeRange(MIN_TIME, MAX_TIME)
 
 

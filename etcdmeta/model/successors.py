@@ -1,0 +1,24 @@
+"""What a truncated shard group no longer shows.
+
+It may have points from after its truncation, and its *successors* take the later writes for those times. A successor
+that ends sooner is deleted sooner. Reads then leave its times out, or the values that it had overwritten would return.
+"""
+
+from __future__ import annotations
+
+from etcdmeta.model.entities import ShardGroup
+from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.model.timeindex import Span
+
+
+def list_deleted_successors(policy: PolicyView, group: ShardGroup) -> list[Span]:
+    """Returns the times that reads of a live group leave out, by their starts, each with the id of the successor.
+
+    The records of these successors stay as long as the group. A deleted group with a lower id was there before it.
+    """
+    cut = group.effective_end
+    return [
+        Span(max(start, cut), min(end, group.end), group_id)
+        for start, end, group_id in policy.deleted_spans()
+        if group_id > group.id and max(start, cut) < min(end, group.end)
+    ]
