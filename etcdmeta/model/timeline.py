@@ -41,6 +41,10 @@ class Timeline(GroupPlanner):
             return group.effective_end
         return (self.policy.find_gap(time) if self._is_too_far(time) else self.choose_range(time)).end
 
+    def needs_group(self, time: int) -> bool:
+        """Whether the policy takes a point of this time, but has no group for it yet."""
+        return self.policy.group_id_at(time) is None and self.find_refusal(time) is None
+
     def find_refusal(self, time: int) -> InvalidInput | None:
         """Returns why the policy takes no point of this time. None if it does, even if that needs a new group."""
         if self.keeps(time) and self.policy.group_id_at(time) is not None:
@@ -56,7 +60,7 @@ class Timeline(GroupPlanner):
             rule = f"it keeps points for {self.policy.duration.influxql()}"
             remedy = "use a policy that keeps data for longer"
         elif self._is_too_far(time):
-            rule = f"with a shard size or a max size, it has at most {MAX_EXTRA_GROUPS} shard groups over a day ahead"
+            rule = f"it has a size, and {MAX_EXTRA_GROUPS} of its shard groups are already over a day ahead"
             remedy = "give forecasts a policy without a size"
         else:
             return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -12,7 +13,7 @@ from etcdmeta.errors import CommandTooLarge, InvalidInput
 from etcdmeta.model.routing import MissingGroup, Route
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.timeline import Timeline
-from etcdmeta.model.times import MIN_TIME, format_time, guess_other_unit
+from etcdmeta.model.times import format_time, guess_other_unit
 from etcdmeta.replication.sends import P
 from etcdmeta.store import MetaStore
 
@@ -33,40 +34,40 @@ def divide_by_time(
         for point in points:
             alike[timeline.keeps(point.time), point.time >= timeline.horizon].append(point)
         for part in alike.values():
-            own = route if isinstance(route, Route) else replace(route, at=min(point.time for point in part))
+            own = route if isinstance(route, Route) else replace(route, at=part[0].time)
             yield timeline.find_refusal(part[0].time) or own, part
 
 
-def list_new_groups(timeline: Timeline, gaps: Sequence[tuple[MissingGroup, list[P]]]) -> list[MissingGroup]:
-    """Returns the groups to create next for the points of some gaps.
-
-    Of short groups, these are only as many as fit into one commit, because they can change the plan for the others.
-    """
-    if not timeline.policy.record.has_short_groups:
-        return [gap for gap, _ in gaps]
-    missing, end = list[MissingGroup](), MIN_TIME
-    for time in sorted({point.time for _, points in gaps for point in points}):
-        if time >= end and len(missing) < GROUPS_PER_COMMIT:
-            missing.append(replace(gaps[0][0], at=time))
-            end = timeline.find_end(time)
-    return missing
-
-
 def create_group(store: MetaStore, snapshot: Snapshot, missing: MissingGroup, timeout: Callable[[], float]) -> None:
-    """Create the group that points lack in a consistent snapshot.
+    """Creates the group that a point lacks in a consistent snapshot.
 
-    Raises the errors of `Timeline.find_refusal` and of the store.
+    Raises the result of `Timeline.find_refusal`, and the errors of the store.
     """
     timeline = Timeline(snapshot.policy(missing.database, missing.policy), store.internal.clock.now())
     if refusal := timeline.find_refusal(missing.at):
         raise refusal
-    create_groups(store, [missing], timeout)
+    _commit_groups(store, [missing], timeout)
 
 
-def create_groups(store: MetaStore, missing: Sequence[MissingGroup], timeout: Callable[[], float]) -> None:
-    """``timeout`` is asked before each commit. Raises the errors of the store."""
+def create_groups(store: MetaStore, missing: MissingGroup, times: Iterable[int], timeout: Callable[[], float]) -> None:
+    """Creates the groups that these times lack in the policy of ``missing``. Raises the errors of the store.
+
+    It plans anew for each commit, because the new groups can change the plan. ``timeout`` is asked before each.
+    """
+    ordered, index = sorted(times), 0
+    while index < len(ordered):
+        timeline = Timeline(store.latest().policy(missing.database, missing.policy), store.internal.clock.now())
+        planned: list[MissingGroup] = []
+        while index < len(ordered) and len(planned) < GROUPS_PER_COMMIT:
+            if timeline.needs_group(time := ordered[index]):
+                planned.append(replace(missing, at=time))
+            index = bisect_left(ordered, timeline.find_end(time), index + 1)
+        _commit_groups(store, planned, timeout)
+
+
+def _commit_groups(store: MetaStore, missing: Sequence[MissingGroup], timeout: Callable[[], float]) -> None:
     commands = [CreateShardGroup(database=each.database, policy=each.policy, at=each.at) for each in missing]
-    start, size = 0, min(GROUPS_PER_COMMIT, len(commands))
+    start, size = 0, len(commands)
     while start < len(commands):
         try:
             store.execute_all(commands[start : start + size], timeout=timeout())

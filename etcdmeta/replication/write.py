@@ -24,7 +24,7 @@ from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.routing import AnySeries, MissingGroup, Route
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.timeline import Timeline
-from etcdmeta.replication.groups import create_groups, divide_by_time, list_new_groups
+from etcdmeta.replication.groups import create_groups, divide_by_time
 from etcdmeta.replication.lateness import Lateness
 from etcdmeta.replication.marks import commit_marks, describe_failed_send, find_objector
 from etcdmeta.replication.parts import Part
@@ -140,7 +140,7 @@ class Write(Generic[P]):
     def _route(self, points: list[P]) -> Iterable[tuple[Route | MissingGroup | EtcdMetaError, list[P]]]:
         if self._find_route is not None:
             return [(route, [point]) for point in points if (route := self._find_route(self._snapshot, point))]
-        timeline = self._make_timeline()
+        timeline = Timeline(self._snapshot.policy(self._database, self._policy), self._began_at)
         if self._split is not None:
             points = self._split(timeline, points)
         try:
@@ -153,9 +153,6 @@ class Write(Generic[P]):
                 _check_times(points)
             raise
         return divide_by_time(timeline, routed)
-
-    def _make_timeline(self) -> Timeline:
-        return Timeline(self._snapshot.policy(self._database, self._policy), self._began_at)
 
     def _prepare_sends(self, part: Part[P], route: Route, earlier: Part[P]) -> Iterator[Send[P]]:
         owners = route.write_set
@@ -365,8 +362,8 @@ class Write(Generic[P]):
                     wanted[part] = part.route
         if wanted:
             with self._noting_errors(wanted):
-                missing = list_new_groups(self._make_timeline(), [(gap, part.points) for part, gap in wanted.items()])
-                create_groups(self._store, missing, self._begin_call)
+                times = (point.time for part in wanted for point in part.points)
+                create_groups(self._store, next(iter(wanted.values())), times, self._begin_call)
 
     def _check_min_copies(self) -> None:
         """Raises `InvalidInput`. It decides by the cache that has been checked, if the write has checked it."""

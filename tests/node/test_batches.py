@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from etcdmeta import errors
 from etcdmeta.model.routing import reads_back, series_key
+from etcdmeta.model.timeline import Timeline
 from etcdmeta.node import DataPoint, KeyedPoint, Row
 from etcdmeta.node.asking.pieces import read_pieces
 from etcdmeta.node.asking.routed_rows import join_parts, split_parts
@@ -143,19 +144,30 @@ def test_rows_go_to_the_shards_of_their_points_also_after_the_groups_have_change
     points = [DataPoint(NOW + (at * 37 % 99 - 40) * 5 * HOUR, "m", {"n": str(at)}, {"v": "1"}) for at in range(99)]
     (piece,) = read_pieces(open_points(points))
     piece.number_versions(0)
-    parts = piece.take_batch(meta_store.snapshot().policy("metrics"), PageBudget.AS_COLUMNS)
+    parts = piece.take_batch(Timeline(meta_store.snapshot().policy("metrics"), NOW), PageBudget.AS_COLUMNS)
 
     meta_store.truncate_shard_groups(NOW + 50 * HOUR)
     meta_store.add_node("db-3:8088")
     for point in points:
         meta_store.create_shard_group("metrics", "", point.time)
     snapshot = meta_store.snapshot()
-    parts = split_parts(snapshot.policy("metrics"), parts)
+    parts = split_parts(Timeline(snapshot.policy("metrics"), NOW), parts)
     routed = snapshot.route_all("metrics", "", parts, series=attrgetter("series_hash"))
     assert {route.shard.id: sorted(join_parts(each)["time"].to_pylist()) for route, each in routed} == {
         route.shard.id: sorted(point.time for point in each)
         for route, each in snapshot.route_all("metrics", "", points)
     }
+
+
+def test_the_rows_of_one_group_are_divided_where_the_duration_ends(meta_store):
+    meta_store.add_node("db-1:8088")
+    meta_store.create_database("metrics", duration="30d")
+    start = meta_store.create_shard_group("metrics", "", NOW).start
+    (piece,) = read_pieces(open_points([DataPoint(start + at, "m", {}, {"v": "1"}) for at in (5, 4, 6, 3)]))
+    piece.number_versions(0)
+    timeline = Timeline(meta_store.snapshot().policy("metrics"), start + 5 + 30 * 24 * HOUR)
+    parts = piece.take_batch(timeline, PageBudget.AS_COLUMNS)
+    assert [(part.time - start, len(part.rows)) for part in parts] == [(3, 2), (5, 2)]
 
 
 NAME = st.text("a\\,= ", min_size=1, max_size=3)

@@ -20,6 +20,7 @@ from etcdmeta.node import ColumnStorage, DataPoint, Selection
 from etcdmeta.node.asking.query_parts import Part, divide
 from etcdmeta.node.data.batches import from_rows, to_rows
 from etcdmeta.node.storage.query_calls import MAX_RUNNING_QUERIES
+from etcdmeta.replication import ShardRead
 from tests.node.test_columns import Columns
 from tests.rigs.nodes import HOUR, NOW, TIMEOUT, NodeRig, make_points, shared_rig, times
 from tests.rigs.times import patient_times
@@ -157,7 +158,13 @@ def test_one_part_has_all_rows_of_a_time(groups):
     shards = []
     for number, (start, length, offsets) in enumerate(groups, 1):
         group = ShardGroup(id=number, database_id=1, policy_id=1, start=start, end=start + length)
-        shards.append(SimpleNamespace(group=group, times={start + offset % length for offset in offsets}))
+        shards.append(
+            SimpleNamespace(
+                group=group,
+                ranges=ShardRead(group, None, ()).ranges,
+                times={start + offset % length for offset in offsets},
+            )
+        )
     shards = [shard for shard in shards if shard.group.end > 2]
 
     async def trim(part):

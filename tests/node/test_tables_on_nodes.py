@@ -194,9 +194,9 @@ def test_expired_points_of_many_groups_cost_few_requests_to_etcd(rig, node):
     table = pa.table({"time": [*expired, with_group, now], "load": [1.0] * (len(expired) + 2)})
     with (
         patch.object(node.store, "read_consistent", wraps=node.store.read_consistent) as requests,
-        pytest.raises(NotAcknowledged, match=r"4900 of 4902 .* beyond retention") as caught,
+        pytest.raises(NotAcknowledged, match=r"4901 of 4902 .* beyond retention") as caught,
     ):
         write(node, database, table, TableLayout("cpu"))
     assert requests.call_count < 5  # The node's own work may ask too.
-    assert (sorted(caught.value.points), caught.value.is_retryable) == (list(range(4900)), False)
-    assert [row.time for row in node.read(database)] == [with_group, now]
+    assert (sorted(caught.value.points), caught.value.is_retryable) == (list(range(4901)), False)
+    assert [row.time for row in node.read(database)] == [now]

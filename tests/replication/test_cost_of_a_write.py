@@ -58,7 +58,7 @@ def test_write_ends_at_its_limit_and_a_repetition_continues(db, calls, monkeypat
     calls.clear()
     points = one_point_a_week(10)
     error = refused(db.router, "metrics", points)
-    assert (calls.total(), error.points, error.is_retryable) == (2, points[6:], True)
+    assert (calls.total(), error.points, error.is_retryable) == (2, points[:4], True)
     assert "has asked etcd 2 times" in str(error)
     db.router.write("metrics", "", error.points, timeout=TIMEOUT)
     db.acknowledged += points

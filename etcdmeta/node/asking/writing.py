@@ -239,7 +239,7 @@ class PointWriter:
         self, piece: Piece, batch: list[RoutedRows], timeline: Timeline | None, write: _LoneWrite
     ) -> None:
         options, outcome = write.options, write.outcome
-        new_groups = 0 if timeline is None else sum(_needs_group(timeline, part.time) for part in batch)
+        new_groups = 0 if timeline is None else sum(timeline.needs_group(part.time) for part in batch)
         if new_groups and outcome.new_groups >= MAX_NEW_GROUPS:
             outcome.add_failure([part.rows for part in batch], _too_many_groups(outcome.new_groups))
             return
@@ -279,10 +279,6 @@ class PointWriter:
         except EtcdMetaError:
             return None  # the router asks etcd, and reports the error
         return Timeline(policy, self._store.internal.clock.now())
-
-
-def _needs_group(timeline: Timeline, time: int) -> bool:
-    return timeline.policy.group_id_at(time) is None and not timeline.find_refusal(time)
 
 
 def _too_many_groups(count: int) -> EtcdMetaError:
