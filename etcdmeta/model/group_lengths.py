@@ -17,7 +17,7 @@ from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.retention import MIN_DURATION, YEAR_ONE
 from etcdmeta.model.shard_growth import measure_growth, measure_surge
 from etcdmeta.model.snapshot import PolicyView
-from etcdmeta.model.timeindex import TimeRange
+from etcdmeta.model.timeindex import Span, TimeRange
 from etcdmeta.model.times import MIN_TIME
 
 LEAST_LENGTH = MIN_DURATION
@@ -82,8 +82,8 @@ class GroupPlanner:
         if time >= self.horizon and not is_successor:  # The load of that time is unknown.
             return _cut_round(gap, time, LEAST_LENGTH)
         last = next(self.policy.spans_until(time), None)
-        longest = min(self._present_length, 2 * (last.end - last.start)) if last else LEAST_LENGTH
-        return _cut_evenly(TimeRange(max(gap.start, this_hour), gap.end), time, longest)
+        longest = min(self._present_length, _double(last)) if last else LEAST_LENGTH
+        return _cut_evenly(TimeRange(max(gap.start, this_hour), gap.end), time, max(longest, LEAST_LENGTH))
 
     @cached_property
     def _present_length(self) -> int:
@@ -92,7 +92,7 @@ class GroupPlanner:
         if latest is None or self._find_creation(latest.id) >= latest.end:
             return LEAST_LENGTH
         growth = max(find_growth(self.policy, self._now) or 0, measure_surge(self.policy, self._now, LEAST_LENGTH))
-        return min(2 * (latest.end - latest.start), self._fit(growth))
+        return min(_double(latest), self._fit(growth))
 
     @cached_property
     def _backfill_length(self) -> int:
@@ -116,6 +116,11 @@ class GroupPlanner:
         return min((owner.since or MIN_TIME for shard in shards for owner in shard.owners), default=MIN_TIME)
 
 
+def _double(span: Span) -> int:
+    """Returns twice the length. A begun hour counts in full, or slots of 90 minutes would stay divided for ever."""
+    return -2 * ((span.start - span.end) // LEAST_LENGTH) * LEAST_LENGTH
+
+
 def _cut_round(gap: TimeRange, time: int, length: int) -> TimeRange:
     """Returns the part of a gap around ``time`` that lies in one round range, such as a day."""
     start = time - (time - YEAR_ONE) % length
@@ -125,13 +130,14 @@ def _cut_round(gap: TimeRange, time: int, length: int) -> TimeRange:
 def _cut_evenly(gap: TimeRange, time: int, longest: int) -> TimeRange:
     """Divides a gap into the fewest parts of whole hours that are at most ``longest``, and returns that of ``time``.
 
-    Equal parts leave no short rest at the end of a slot, from which the lengths would have to double again.
+    Equal parts leave no short rest at the end of a slot, from which the lengths would have to double again. Of two,
+    the longer comes last, so that a whole slot can follow it.
     """
     start = gap.start
-    while True:
+    while gap.end - start > longest:
         hours = -((start - gap.end) // LEAST_LENGTH)
-        parts = -(-hours // max(1, longest // LEAST_LENGTH))
-        end = gap.end if gap.end - start <= longest else min(gap.end, start - (-hours // parts) * LEAST_LENGTH)
-        if time < end:
+        parts = -(-hours // (longest // LEAST_LENGTH))
+        if time < (end := start + min(-(-hours // parts), hours // 2) * LEAST_LENGTH):
             return TimeRange(start, end)
         start = end
+    return TimeRange(start, gap.end)
