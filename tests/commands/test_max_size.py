@@ -13,19 +13,17 @@ from etcdmeta.commands.leftovers import ReportLeftovers
 from etcdmeta.commands.max_size import ExpireBySize
 from etcdmeta.commands.max_size_notices import warn_of_max_sizes
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy
-from etcdmeta.commands.rollover import RollOverShardGroup
 from etcdmeta.commands.shard import FailOwner
-from etcdmeta.errors import ClusterHeld, PointsRefused, RecordUnreadable
+from etcdmeta.errors import ClusterHeld, RecordUnreadable
 from etcdmeta.model.damage import DELETED_FOR_SIZE
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, WEEK, Duration
 from etcdmeta.model.expiry import count_overdue_groups
 from etcdmeta.model.health import ShardStatusBuilder
 from etcdmeta.model.max_size import measure_usage
-from etcdmeta.model.routing import MissingGroup
+from etcdmeta.model.timeline import Timeline
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Put
-from etcdmeta.replication.groups import check_group_is_allowed, find_retention_start
 from etcdmeta.report.hold_notices import describe_release
 from etcdmeta.report.max_size import describe_new_max_size, describe_usage
 from etcdmeta.report.shard_advice import advise_on_shard
@@ -41,6 +39,7 @@ def make_cluster(*sizes, replicas=2, max_size=LIMIT):
     cluster.add_nodes(replicas)
     cluster.add_database(replicas=replicas, group_duration="1d")
     for day, size in enumerate(sizes):
+        cluster.now = MONDAY + day * DAY
         add_group(cluster, MONDAY + day * DAY, size)
     cluster.alter_policy(max_size=max_size)
     cluster.now = MONDAY + (len(sizes) - 1) * DAY + HOUR
@@ -193,26 +192,51 @@ def test_the_newest_group_stays_even_behind_emptied_groups_with_points():
     cluster = make_cluster(400, 400)
     for days in (1, 2):
         add_group(cluster, cluster.now + days * DAY, 500)
-    cluster.run_all_steps(TruncateShardGroups(at=MONDAY + 2 * DAY))
+    cluster.run_all_steps(TruncateShardGroups(at=MONDAY + 2 * DAY, force=True))
     cluster.now += 3 * DAY
     assert expire(cluster) == [1]
     (warning,) = warn(cluster)
-    assert "shard group 2 is the newest that takes points" in warning
+    assert "shard group 4 is among the newest" in warning
 
 
-def test_a_truncated_group_is_deleted_in_the_order_of_its_effective_end():
-    cluster = make_cluster(400, max_size=0)
-    for hours in (1, 2, 3):
-        cluster.run(TruncateShardGroups(at=MONDAY + hours * HOUR))
-        cluster.alter_policy(group_duration=Duration(HOUR))
-        add_group(cluster, MONDAY + hours * HOUR, 300)
+def make_truncated(size, *successors):
+    """Group 1 was made for Monday, and is truncated at 01:00. Its successors last an hour each."""
+    cluster = make_cluster(size, max_size=0)
+    cluster.run(TruncateShardGroups(at=MONDAY + HOUR, force=True))
+    cluster.alter_policy(group_duration=Duration(HOUR))
+    for hour, successor in enumerate(successors, 1):
+        cluster.now = MONDAY + hour * HOUR
+        add_group(cluster, cluster.now, successor)
     cluster.alter_policy(max_size=LIMIT)
-    cluster.now = MONDAY + 3 * HOUR
+    return cluster
+
+
+def test_a_truncated_group_goes_by_its_original_end_and_its_successors_by_their_own():
+    cluster = make_truncated(400, 300, 300, 300)
     policy = cluster.snapshot.policy("metrics")
-    question = describe_new_max_size(policy, measure_usage(policy, cluster.now))
-    assert "(400 B, 2026-11-23 00:00 – 01:00, and any points until 2026-11-24 that were written" in question
+    assert "(300 B, 2026-11-23 01:00 – 02:00)" in describe_new_max_size(policy, measure_usage(policy, cluster.now))
+    assert expire(cluster) == [2]
+    assert [is_refused(cluster, MONDAY + hours * HOUR) for hours in (0, 1, 2)] == [True, True, False]
+    cluster.now = MONDAY + DAY
+    add_group(cluster, cluster.now, 500)
+    assert expire(cluster) == [3, 4]
+    cluster.now += HOUR
+    add_group(cluster, cluster.now, 500)
     assert expire(cluster) == [1]
-    assert find_retention_start(cluster.snapshot, cluster.snapshot.policy("metrics"), cluster.now) == MONDAY + HOUR
+    assert [is_refused(cluster, MONDAY + DAY + offset) for offset in (-1, 0)] == [True, False]
+
+
+def test_a_truncated_group_stays_until_its_original_end_has_passed():
+    cluster = make_truncated(400)
+    cluster.alter_policy(max_size=0, group_duration=Duration(WEEK))
+    add_group(cluster, MONDAY + HOUR, 400)
+    cluster.run(TruncateShardGroups(at=MONDAY + 2 * HOUR, force=True))
+    add_group(cluster, MONDAY + 2 * HOUR, 400)
+    cluster.alter_policy(max_size=LIMIT)
+    cluster.now = MONDAY + DAY - 1
+    assert expire(cluster, force=True) == []
+    cluster.now += 1
+    assert expire(cluster) == [1]
 
 
 # --- Changes during a pass
@@ -271,12 +295,12 @@ def test_nothing_is_deleted_while_a_group_of_the_policy_is_unreadable():
 # --- Late points
 
 
+def find_refusal(cluster, at):
+    return Timeline(cluster.snapshot.policy("metrics"), cluster.now).find_refusal(at)
+
+
 def is_refused(cluster, at):
-    try:
-        check_group_is_allowed(cluster.snapshot, MissingGroup("metrics", "autogen", at), cluster.now)
-    except PointsRefused:
-        return True
-    return False
+    return find_refusal(cluster, at) is not None
 
 
 def test_late_points_for_a_deleted_time_are_refused_until_the_max_size_is_raised():
@@ -286,8 +310,7 @@ def test_late_points_for_a_deleted_time_are_refused_until_the_max_size_is_raised
     assert expire(cluster) == [1, 2]
     assert cluster.snapshot.policy("metrics").mod_revision == revision
     assert [is_refused(cluster, at) for at in (MONDAY - DAY, boundary - 1, boundary)] == [True, True, False]
-    with pytest.raises(PointsRefused, match="max size of 1000 B keeps no points before 2026-11-25"):
-        check_group_is_allowed(cluster.snapshot, MissingGroup("metrics", "autogen", MONDAY), cluster.now)
+    assert "max size of 1000 B keeps no points before 2026-11-25" in str(find_refusal(cluster, MONDAY))
     (notice,) = cluster.prepare(CreateShardGroup(database="metrics", at=MONDAY)).notices
     assert "retention will delete the group" in notice
 
@@ -343,19 +366,10 @@ def test_a_group_that_an_operator_has_deleted_sets_no_boundary():
 
 @pytest.mark.parametrize(("shard_size", "hours"), [(0, 6), (2400, 12)])
 def test_without_a_shard_size_a_group_is_planned_for_half_of_a_tenth_of_the_max_size(shard_size, hours):
-    cluster = make_cluster(24 * 100, max_size=12_000)
+    cluster = make_cluster(24 * 100, 24 * 100, max_size=12_000)
     cluster.alter_policy(shard_size=shard_size)
-    cluster.now = MONDAY + DAY
+    cluster.now = MONDAY + 2 * DAY
     assert span(cluster.add_group(cluster.now)) == (cluster.now, cluster.now + hours * HOUR)
-
-
-@pytest.mark.parametrize(("size", "is_full"), [(24, False), (25, True)])
-def test_a_group_ends_when_a_shard_has_its_part_of_a_tenth(size, is_full):
-    cluster = make_cluster()
-    cluster.alter_policy(shards_per_group=4)
-    cluster.now = MONDAY + 2 * HOUR + MINUTE
-    group = add_group(cluster, cluster.now, size)
-    assert cluster.run(RollOverShardGroup(group_id=group.id)).changed == is_full
 
 
 # --- Notices and warnings

@@ -1,24 +1,18 @@
-"""The lengths of new groups in a policy with a shard size, the rollover of full ones, and what the setting says."""
+"""The lengths of new groups in a policy with a shard size, and what the setting says."""
 
 from itertools import pairwise
-from types import SimpleNamespace
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
-from etcdmeta.commands.group_maintenance import PrecreateShardGroups, TruncateShardGroups
-from etcdmeta.commands.node import DrainNode
+from etcdmeta.commands.group_maintenance import PrecreateShardGroups
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy
 from etcdmeta.commands.shard import FailOwner
 from etcdmeta.commands.shard_size_notices import warn_of_shard_sizes
 from etcdmeta.commands.sizes import ReportSizes
-from etcdmeta.errors import NodesRequired
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, SECOND, WEEK, Duration
-from etcdmeta.model.retention import group_window, is_expired
+from etcdmeta.model.retention import group_window
 from etcdmeta.model.snapshot import Snapshot
-
 from tests.commands.conftest import MONDAY, SimulatedCluster
 
 MIB = 2**20
@@ -38,15 +32,16 @@ def report(cluster, group, size, *, shard=0, owner=0):
 
 
 def make_cluster(hourly=None, now=NOON + 20 * MINUTE, **settings):
-    """``hourly``: the bytes by which the shard of last week has grown in an hour. None: there is no group."""
+    """``hourly``: the bytes by which the shards of the last two weeks have grown in an hour. None: there is no group."""
     cluster = SimulatedCluster()
     cluster.add_nodes(2)
     cluster.add_database(replicas=2)
-    cluster.alter_policy(**{"shard_size": SIZE, **settings})
-    if hourly is not None:
-        last = cluster.add_group(MONDAY - 1)
+    cluster.alter_policy(**settings | {"shard_size": 0, "max_size": 0})
+    for weeks in (2, 1) if hourly is not None else ():
+        cluster.now = MONDAY - weeks * WEEK
+        last = cluster.add_group(cluster.now)
         report(cluster, last, hourly * (last.end - last.start) // HOUR)
-        cluster.alter_policy()  # The shard is from before the setting, so it is never oversized.
+    cluster.alter_policy(**{"shard_size": SIZE, **settings})
     cluster.now = now
     return cluster
 
@@ -60,33 +55,92 @@ def precreate(cluster, ahead=30 * MINUTE):
     return [span(cluster.snapshot.group(group_id)) for step in steps for group_id in step.result["group_ids"]]
 
 
-# --- The length of a new group
+def follow(cluster, until, hourly=lambda _time: 0):
+    """Writes the present until that time, and returns the hours of its groups. Each is planned 20 minutes ahead."""
+
+    def grow(group, end):
+        report(cluster, group, sum(map(hourly, range(group.start, end, 10 * MINUTE))) // 6)
+
+    groups = [cluster.add_group(cluster.now)]
+    while (last := groups[-1]).end < until:
+        cluster.now = max(cluster.now, last.end - 20 * MINUTE)
+        grow(last, cluster.now)
+        precreate(cluster, 21 * MINUTE)
+        grow(last, last.end)
+        groups.append(cluster.snapshot.policy("metrics").group_at(last.end))
+        cluster.now = last.end
+    return [(group.end - group.start) / HOUR for group in groups]
+
+
+# --- The groups of the present
+
+
+@pytest.mark.parametrize("backfill", [(), (NOON - 1,), (NOON - WEEK, NOON - 2 * DAY)])
+@pytest.mark.parametrize("settings", [{}, {"shard_size": 0, "max_size": SIZE}], ids=["shard size", "max size"])
+def test_the_first_group_lasts_an_hour_also_after_a_backfill(settings, backfill):
+    cluster = make_cluster(**settings)
+    for time in backfill:
+        report(cluster, cluster.add_group(time), 1)
+    assert span(cluster.add_group(cluster.now)) == (NOON, NOON + HOUR)
 
 
 @pytest.mark.parametrize(
-    ("hourly", "start", "end"),
+    ("hourly", "hours"),
     [
-        (None, MONDAY, MONDAY + WEEK),
-        (0, MONDAY, MONDAY + WEEK),
-        (2 * MIB, MONDAY, MONDAY + WEEK),
-        (4 * MIB, MONDAY, MONDAY + 3 * DAY),
-        (20 * MIB, NOON - 12 * HOUR, NOON + 12 * HOUR),
-        (41 * MIB, NOON, NOON + 12 * HOUR),
-        (43 * MIB, NOON, NOON + 6 * HOUR),
-        (300 * MIB, NOON, NOON + HOUR),
-        (2**50, NOON, NOON + HOUR),
+        (0, [1, 2, 4, 8, 16, 26, 51, 84, 84]),
+        (20 * MIB, [1, 2, 4, 8, 16, 20, 19, 19, 19] + [24] * 7),
+        (80 * MIB, [1, 2, 4] + [6] * 12),
+        (SIZE, [1] * 9),
+        (2**50, [1] * 9),
     ],
 )
-def test_the_present_gets_the_longest_round_length_that_fills_half_a_shard(hourly, start, end):
+def test_each_group_is_at_most_twice_as_long_as_the_last_and_as_short_as_the_growth_demands(hourly, hours):
+    assert follow(make_cluster(), NOON + sum(hours) * HOUR, lambda _time: hourly) == hours
+
+
+@pytest.mark.parametrize("minutes", [60, 90, 150, 3 * 60, 25 * 60, 100 * 60, 7 * 24 * 60, 30 * 24 * 60])
+@pytest.mark.parametrize("offset", [0, -1], ids=["from the start of a slot", "from its end"])
+def test_a_quiet_policy_reaches_whole_slots_and_keeps_them(minutes, offset):
+    slot = Duration(minutes * MINUTE)
+    cluster = make_cluster(now=group_window(NOON, slot)[0] + offset, group_duration=slot)
+    hours = follow(cluster, cluster.now + 6 * slot)
+    assert hours[-3:] == [minutes / 60] * 3
+    assert all(later <= 2 * -(-earlier // 1) for earlier, later in pairwise(hours))
+
+
+@pytest.mark.parametrize(
+    ("hourly", "hours"),
+    [(0, 108), (2 * MIB, 108), (4 * MIB, 54), (20 * MIB, 22), (41 * MIB, 12), (43 * MIB, 6), (300 * MIB, 1)],
+)
+def test_the_rest_of_the_slot_is_divided_evenly_into_groups_that_fill_at_most_half_a_shard(hourly, hours):
     cluster = make_cluster(hourly)
-    assert span(cluster.add_group(cluster.now)) == (start, end)
+    assert span(cluster.add_group(cluster.now)) == (NOON, NOON + hours * HOUR)
 
 
-def test_without_a_size_groups_have_whole_windows_again():
+@pytest.mark.parametrize(("minutes", "hours"), [(0, 24), (10, 6), (40, 3), (120, 1)])
+def test_a_jump_just_before_the_end_of_a_group_shortens_the_next(minutes, hours):
+    """``minutes``: for how long the reports show the jump when the next group is planned."""
+    jump = MONDAY + 2 * DAY - (20 + minutes) * MINUTE
+    cluster = make_cluster(hourly=20 * MIB, now=MONDAY)
+    *before, after = follow(cluster, MONDAY + 2 * DAY + 1, lambda time: (200 if time >= jump else 20) * MIB)
+    assert (before, after) == ([24, 24], hours)
+
+
+def test_a_quiet_weekend_does_not_lengthen_the_groups_of_monday_but_a_quiet_week_does():
+    cluster = make_cluster(hourly=80 * MIB, now=MONDAY)
+    friday_night = MONDAY + 5 * DAY
+    hours = follow(cluster, MONDAY + 3 * WEEK, lambda time: 80 * MIB if time < friday_night else 0)
+    assert hours[: 12 * 4] == [6] * 12 * 4
+    assert hours[-1] >= 84
+
+
+def test_without_a_size_groups_have_whole_slots():
     cluster = make_cluster(hourly=SIZE)
     cluster.add_group(cluster.now)
     cluster.run(AlterPolicy(database="metrics", name="autogen", shard_size=0))
     assert precreate(cluster, HOUR) == [(NOON + HOUR, MONDAY + WEEK)]
+    for start in (MONDAY - 9 * WEEK, MONDAY + 9 * WEEK):
+        assert span(cluster.add_group(start + DAY)) == (start, start + WEEK)
 
 
 def test_more_shards_make_longer_groups():
@@ -97,66 +151,55 @@ def test_more_shards_make_longer_groups():
 
 def test_the_largest_copy_that_serves_decides():
     cluster = make_cluster(hourly=2 * MIB, shards_per_group=2)
-    (last,) = cluster.snapshot.groups()
-    report(cluster, last, 168 * 41 * MIB, shard=1, owner=0)
-    report(cluster, last, 168 * 300 * MIB, shard=1, owner=1)
+    first, _ = cluster.snapshot.groups()
+    report(cluster, first, 168 * 41 * MIB, shard=1, owner=0)
+    report(cluster, first, 168 * 300 * MIB, shard=1, owner=1)
     assert span(cluster.copy().add_group(cluster.now)) == (NOON, NOON + HOUR)
-    cluster.run(FailOwner(shard_id=last.shards[1].id, node_id=last.shards[1].owners[1].node_id, reason="disk"))
+    cluster.run(FailOwner(shard_id=first.shards[1].id, node_id=first.shards[1].owners[1].node_id, reason="disk"))
     assert span(cluster.add_group(cluster.now)) == (NOON, NOON + 12 * HOUR)
 
 
-def test_a_group_that_has_not_ended_counts_with_the_time_that_has_passed():
-    cluster = make_cluster(now=MONDAY + 10 * HOUR)
-    report(cluster, cluster.add_group(cluster.now), 10 * 20 * MIB)
-    assert precreate(cluster, WEEK - 9 * HOUR) == [(MONDAY + WEEK, MONDAY + WEEK + DAY)]
-
-
 def test_the_overhead_of_a_new_shard_is_no_growth():
-    cluster = make_cluster(now=MONDAY + SECOND)
+    cluster = make_cluster(hourly=0, now=MONDAY + SECOND)
     report(cluster, cluster.add_group(cluster.now), MIB)
     assert precreate(cluster, WEEK) == [(MONDAY + WEEK, MONDAY + 2 * WEEK)]
 
 
-def test_a_fast_group_counts_until_it_is_neither_among_the_last_three_nor_of_the_last_day():
-    cluster = make_cluster(hourly=2 * MIB, now=MONDAY + 3 * WEEK)
-    (first,) = cluster.snapshot.groups()
-    for weeks in range(2):
-        report(cluster, cluster.add_group(MONDAY + weeks * WEEK), 1)
-    report(cluster, first, 168 * SIZE)
-    assert span(cluster.copy().add_group(cluster.now)) == (cluster.now, cluster.now + HOUR)
-    cluster.add_group(cluster.now - 1)
-    assert span(cluster.add_group(cluster.now)) == (cluster.now, cluster.now + WEEK)
+# --- Points ahead, and backfills
 
 
 @pytest.mark.parametrize(
-    ("at", "start", "end"),
+    ("hourly", "at", "start", "end"),
     [
-        (NOON - 1, MONDAY, NOON),
-        (MONDAY - 2 * WEEK, MONDAY - 2 * WEEK, MONDAY - WEEK),
-        (NOON + 5 * HOUR, NOON + 5 * HOUR, NOON + 6 * HOUR),
-        (NOON + 25 * HOUR - 1, NOON + 24 * HOUR, NOON + 25 * HOUR),
-        (NOON + 3 * DAY, NOON + 25 * HOUR, MONDAY + WEEK),
-        (MONDAY + WEEK + DAY, MONDAY + WEEK, MONDAY + 2 * WEEK),
+        (None, NOON + 5 * HOUR, NOON + 5 * HOUR, NOON + 6 * HOUR),
+        (41 * MIB, NOON + DAY, NOON + DAY, NOON + 36 * HOUR),
+        (41 * MIB, NOON + 25 * HOUR, NOON + 25 * HOUR, NOON + 26 * HOUR),
+        (0, NOON + 9 * WEEK + 1, NOON + 9 * WEEK, NOON + 9 * WEEK + HOUR),
     ],
 )
-def test_only_the_present_and_the_next_day_get_short_groups(at, start, end):
-    assert span(make_cluster(hourly=SIZE).add_group(at)) == (start, end)
+def test_a_point_ahead_gets_a_group_like_the_present_and_after_a_day_an_hour(hourly, at, start, end):
+    assert span(make_cluster(hourly).add_group(at)) == (start, end)
 
 
-def test_a_gap_that_has_passed_is_filled_whole():
-    cluster = make_cluster(hourly=SIZE)
-    cluster.add_group(cluster.now)
-    cluster.alter_policy(shard_size=60 * SIZE)  # Now the round range of the present begins at midnight.
-    assert span(cluster.add_group(NOON - HOUR)) == (MONDAY, NOON)
+def test_points_ahead_do_not_double_each_other():
+    cluster = make_cluster()
+    for hours in range(24):
+        cluster.add_group(cluster.now + hours * HOUR)
+    assert max(end - start for start, end in cluster.live_time_ranges()) == 2 * HOUR
 
 
-def test_a_rest_of_less_than_an_hour_gets_no_group_of_its_own():
-    cluster = make_cluster(hourly=SIZE, group_duration=Duration(150 * MINUTE))
-    start, end = group_window(NOON, Duration(150 * MINUTE))
-    cluster.now = start
-    assert span(cluster.add_group(start)) == (start, start + HOUR)
-    assert span(cluster.copy().add_group(end - 1)) == (start + HOUR, end)
-    assert precreate(cluster, 2 * HOUR) == [(start + HOUR, end)]
+@pytest.mark.parametrize(
+    ("hourly", "at", "start", "end"),
+    [
+        (None, NOON - 3 * WEEK, NOON - 3 * WEEK - 12 * HOUR, NOON - 3 * WEEK + 12 * HOUR),
+        (None, NOON - 1, NOON - 12 * HOUR, NOON),
+        (MIB, NOON - 3 * WEEK, MONDAY - 3 * WEEK, MONDAY - 2 * WEEK),
+        (80 * MIB, NOON - 3 * WEEK, NOON - 3 * WEEK, NOON - 3 * WEEK + 6 * HOUR),
+        (SIZE, NOON - 1, NOON - HOUR, NOON),
+    ],
+)
+def test_a_backfill_gets_the_length_of_the_growth_or_else_a_day(hourly, at, start, end):
+    assert span(make_cluster(hourly).add_group(at)) == (start, end)
 
 
 def test_two_writers_that_choose_different_lengths_cannot_both_commit():
@@ -190,14 +233,6 @@ def test_precreation_fills_no_gap_of_the_past():
     assert precreate(cluster) == []
 
 
-def test_the_original_end_of_a_truncated_group_does_not_cut_its_successors_short():
-    cluster = make_cluster(hourly=41 * MIB, now=NOON + 9 * HOUR + 44 * MINUTE)
-    group = cluster.add_group(cluster.now)
-    report(cluster, group, 20 * SIZE)
-    at = roll_over(cluster, group).end
-    assert precreate(cluster, 150 * MINUTE) == [(at, at + HOUR), (at + HOUR, at + 2 * HOUR)]
-
-
 def test_precreation_decodes_no_group_of_the_past(monkeypatch):
     cluster = make_cluster(hourly=SIZE, now=MONDAY)
     cluster.add_group(MONDAY)
@@ -214,151 +249,6 @@ def test_groups_that_are_precreated_for_days_are_all_short():
     assert [end - start for start, end in precreate(cluster, 3 * DAY)] == [12 * HOUR] * 6
 
 
-# --- The rollover
-
-
-def roll_over(cluster, group):
-    """Returns the successor, or None."""
-    result = cluster.run(RollOverShardGroup(group_id=group.id)).result
-    return cluster.snapshot.find_group(result["successor_id"])
-
-
-def test_a_full_group_ends_at_the_next_minute_and_gets_its_successor_in_the_same_commit():
-    cluster = make_cluster(now=MONDAY + 24 * HOUR + 10 * MINUTE + SECOND)
-    group, policy = cluster.add_group(cluster.now), cluster.snapshot.policy("metrics")
-    assert roll_over(cluster, group) is None
-    report(cluster, group, SIZE - 1)
-    assert roll_over(cluster, group) is None
-
-    report(cluster, group, SIZE)
-    successor, at = roll_over(cluster, group), MONDAY + 24 * HOUR + 11 * MINUTE
-    assert cluster.live_time_ranges() == [(MONDAY, at), (at, MONDAY + 36 * HOUR)]
-    assert successor.create_revision == cluster.snapshot.group(group.id).mod_revision
-    assert cluster.snapshot.policy("metrics").mod_revision == policy.mod_revision
-    assert roll_over(cluster, group) is None
-
-
-def test_a_tiny_size_or_a_wrong_report_makes_no_group_shorter_than_an_hour():
-    cluster = make_cluster(now=MONDAY + MINUTE, shard_size=1)
-    cluster.add_group(cluster.now)
-    for now in range(cluster.now, MONDAY + 5 * HOUR, 10 * MINUTE):
-        cluster.now = now
-        group = cluster.snapshot.policy("metrics").group_at(cluster.now)
-        report(cluster, group, 2**63)
-        roll_over(cluster, group)
-        precreate(cluster)
-    assert cluster.live_time_ranges() == [(MONDAY + hours * HOUR, MONDAY + (hours + 1) * HOUR) for hours in range(6)]
-
-
-def test_a_successor_lasts_an_hour_even_if_the_next_round_time_is_nearer():
-    cluster = make_cluster(now=NOON + 50 * MINUTE, shard_size=1)
-    group = cluster.add_group(cluster.now)
-    report(cluster, group, SIZE)
-    assert span(roll_over(cluster, group)) == (NOON + 51 * MINUTE, NOON + 111 * MINUTE)
-
-
-def test_a_rollover_leaves_the_precreated_group_alone():
-    cluster = make_cluster(hourly=41 * MIB)
-    group = cluster.add_group(cluster.now)
-    cluster.now = NOON + 11 * HOUR + 40 * MINUTE
-    (precreated,) = precreate(cluster)
-    report(cluster, group, SIZE)
-    roll_over(cluster, group)
-    at = cluster.now + MINUTE
-    assert cluster.live_time_ranges()[1:] == [(NOON, at), (at, NOON + 12 * HOUR), precreated]
-
-
-def test_only_the_group_of_the_present_rolls_over():
-    cluster = make_cluster(hourly=SIZE)
-    (past,) = cluster.snapshot.groups()
-    future = cluster.add_group(MONDAY + WEEK)
-    report(cluster, future, 2 * SIZE)
-    assert (roll_over(cluster, past), roll_over(cluster, future)) == (None, None)
-    cluster.now = MONDAY + WEEK + DAY
-    assert roll_over(cluster, past) is None
-    assert roll_over(cluster, future) is not None
-
-
-@pytest.mark.parametrize(
-    "other",
-    [
-        AlterPolicy(database="metrics", name="autogen", shard_size=0),
-        DeleteShardGroup(group_id=1),
-        TruncateShardGroups(at=NOON),
-    ],
-    ids=lambda command: command.NAME,
-)
-def test_a_rollover_gives_way_to_an_operator(other):
-    cluster = make_cluster()
-    group = cluster.add_group(cluster.now)
-    report(cluster, group, SIZE)
-    rollover = cluster.prepare(RollOverShardGroup(group_id=group.id))
-    cluster.run(other)
-    assert not cluster.commit(rollover)
-    assert roll_over(cluster, group) is None
-
-
-def test_a_group_that_can_get_no_successor_is_not_truncated():
-    cluster = make_cluster()
-    group = cluster.add_group(cluster.now)
-    report(cluster, group, SIZE)
-    for node in cluster.snapshot.nodes():
-        cluster.run(DrainNode(node_id=node.id))
-    with pytest.raises(NodesRequired):
-        roll_over(cluster, group)
-
-
-# --- Any history
-
-_MINUTES = st.integers(-10 * 24 * 60, 10 * 24 * 60) | st.integers(-180, 180)
-_STEPS = st.tuples(st.sampled_from(["wait", "write", "write", "grow", "precreate", "truncate", "delete"]), _MINUTES)
-
-
-@given(st.sampled_from([90 * MINUTE, DAY, 100 * HOUR, WEEK]), st.lists(_STEPS, min_size=10, max_size=40))
-def test_groups_never_overlap_and_a_late_point_is_refused_only_if_its_group_would_be_expired(window, steps):
-    cluster = make_cluster(hourly=300 * MIB, group_duration=Duration(window), duration=Duration(window))
-    for action, minutes in steps:
-        time = cluster.now + minutes * MINUTE
-        policy = cluster.snapshot.policy("metrics")
-        present = policy.group_at(cluster.now)
-        if action == "wait":
-            cluster.now += abs(minutes) * MINUTE
-        elif action == "write" and policy.group_at(time) is None:
-            is_refused = time < find_retention_start(cluster.snapshot, policy, cluster.now)
-            group = cluster.add_group(time)
-            assert group.contains(time)
-            assert group_window(group.start, window) == group_window(group.end - 1, window)
-            assert is_refused == is_expired(group.end, policy.duration, cluster.now)
-        elif action == "grow" and present:
-            report(cluster, present, abs(minutes) * 10 * MIB)
-            roll_over(cluster, present)
-        elif action == "precreate":
-            assert all(end > cluster.now for _, end in precreate(cluster))
-        elif action == "truncate":
-            cluster.run_all_steps(TruncateShardGroups(at=time))
-        elif action == "delete" and (group := policy.group_at(time)):
-            cluster.run(DeleteShardGroup(group_id=group.id))
-        assert all(end <= start for (_, end), (start, _) in pairwise(cluster.live_time_ranges()))
-
-
-def test_a_late_point_before_the_oldest_short_group_is_refused():
-    cluster = make_cluster(hourly=SIZE, duration=Duration(WEEK))
-    cluster.add_group(cluster.now)
-    cluster.now += WEEK
-    assert find_retention_start(cluster.snapshot, cluster.snapshot.policy("metrics"), cluster.now) == NOON
-
-
-def test_points_on_both_sides_of_an_emptied_group_lack_different_groups():
-    """Otherwise the expired one would decide for both."""
-    cluster = make_cluster(hourly=SIZE, duration=Duration(WEEK))
-    cluster.add_group(cluster.now)
-    precreate(cluster, HOUR)
-    cluster.run(TruncateShardGroups(at=NOON + 40 * MINUTE))
-    points = [SimpleNamespace(time=time) for time in (NOON + 50 * MINUTE, NOON + 2 * DAY, NOON + 3 * DAY)]
-    routed = cluster.snapshot.route_all("metrics", "", points, series=lambda _: 0)
-    assert [part for _, part in routed] == [points[:1], points[1:]]
-
-
 # --- What the setting and `health` say
 
 
@@ -369,12 +259,12 @@ def alter(cluster, **settings):
 @pytest.mark.parametrize(
     ("settings", "forecast"),
     [
-        ({"shard_size": 2 * SIZE}, "last 1d, which makes about 365 shards a year"),
-        ({"duration": Duration(30 * DAY)}, "last 12h, which makes about 60 shards in 30d"),
-        ({"shards_per_group": 6}, "last 3d, which makes about 942 shards a year"),
+        ({"shard_size": 2 * SIZE}, "last up to 1d, which makes about 365 shards a year"),
+        ({"duration": Duration(30 * DAY)}, "last up to 12h, which makes about 60 shards in 30d"),
+        ({"shards_per_group": 6}, "last up to 3d, which makes about 942 shards a year"),
         (
             {"shards_per_group": 20, "shard_size": 5 * MIB},
-            "last 1h, which makes about 175,200 shards a year; a cluster should have at most about 100,000",
+            "last up to 1h, which makes about 175,200 shards a year; a cluster should have at most about 100,000",
         ),
     ],
 )
@@ -386,7 +276,7 @@ def test_the_setting_says_how_many_shards_it_leads_to(settings, forecast):
 def test_a_new_policy_is_told_the_most_shards_that_it_can_get():
     command = CreatePolicy(database="metrics", name="p", duration=Duration(30 * DAY), replicas=1, shard_size=SIZE)
     (notice,) = make_cluster().run(command).notices
-    assert "lasts up to 1d; later ones can be as short as 1h, which makes about 1,440 shards in 30d" in notice
+    assert "its shard groups can be as short as 1h, which makes about 1,440 shards in 30d" in notice
 
 
 def test_a_policy_with_hourly_windows_is_told_that_they_cannot_be_shorter():
@@ -431,24 +321,24 @@ def test_a_size_without_reports_has_a_warning():
     assert warn_of_shard_sizes(cluster.snapshot, cluster.now) == []
 
 
-def test_oversized_shards_of_a_backfill_are_named_until_they_are_accepted_or_deleted():
+def test_oversized_shards_are_named_until_they_are_accepted_or_deleted():
     cluster = make_cluster(hourly=MIB)
     groups = [cluster.add_group(MONDAY - weeks * WEEK) for weeks in (10, 11, 12)]
-    for group, size in zip(groups, (4 * SIZE, 4 * SIZE + 1, 7 * SIZE), strict=True):
+    for group, size in zip(groups, (2 * SIZE, 2 * SIZE + 1, 7 * SIZE), strict=True):
         report(cluster, group, size)
     (warning,) = warn_of_shard_sizes(cluster.snapshot, cluster.now)
-    assert warning.startswith("metrics.autogen has 2 shards of up to 6.9 GiB, over 4 times its shard size of 1008 MiB")
+    assert warning.startswith("metrics.autogen has 2 shards (4, 5) of up to 6.9 GiB, over 2 times its shard size")
     assert "`etcdmeta rp alter metrics.autogen --shard-size 1008MiB`" in warning
     cluster.run(DeleteShardGroup(group_id=groups[2].id))
     (warning,) = warn_of_shard_sizes(cluster.snapshot, cluster.now)
-    assert "has 1 shard of up to 3.9 GiB" in warning
+    assert "has 1 shard (4) of up to 2.0 GiB" in warning
 
     assert "they stay as they are" in alter(cluster, shard_size=SIZE)[0]
     assert warn_of_shard_sizes(cluster.snapshot, cluster.now) == []
     assert not cluster.run(AlterPolicy(database="metrics", name="autogen", shard_size=SIZE)).changed
     report(cluster, cluster.add_group(MONDAY - 13 * WEEK), 5 * SIZE)
     (warning,) = warn_of_shard_sizes(cluster.snapshot, cluster.now)
-    assert "has 1 shard of up to 4.9 GiB" in warning
+    assert "has 1 shard (6) of up to 4.9 GiB" in warning
 
 
 @pytest.mark.parametrize("before", [0, 10 * SIZE])

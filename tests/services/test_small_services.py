@@ -9,7 +9,6 @@ import pytest
 from etcdmeta.commands.group_maintenance import PrecreateShardGroups
 from etcdmeta.commands.node import RecordDowntime
 from etcdmeta.commands.shard import BeginCopy
-from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.copies.copy_progress import ProgressReporter
 from etcdmeta.copies.copy_requests import find_requested_copy
 from etcdmeta.model.durations import DAY
@@ -91,27 +90,6 @@ def test_precreation_for_many_policies_is_not_prepared_again_for_each(local, new
     context = new_context(store, "precreation")
     assert PrecreationService(period=HOUR).run(context) == "created 20 shard groups in advance"
     assert len(prepared) <= 4
-
-
-def test_precreation_ends_the_full_groups_although_one_of_them_cannot_end(local, new_context):
-    store = local.open(clock=WrongClock())
-    node = store.add_node("n1:1")
-    groups = {}
-    for name in ("blocked", "full", "half", "without a size"):
-        store.create_database(name, group_duration="5200w", shard_size=0 if name == "without a size" else "1000B")
-        groups[name] = store.create_shard_group(name, "autogen", NOW)
-    sizes = {group.shards[0].id: 500 if name == "half" else 1000 for name, group in groups.items()}
-    store.execute_all(list(ReportSizes.split(node.id, store.snapshot().position.epoch, [0], sizes)))
-    blocked = groups["blocked"]
-    local.put_record(keys.group(blocked.database_id, blocked.policy_id, NOW + HOUR, 999), b"\xff")
-    store.read_consistent()
-
-    context = new_context(store, "precreation")
-    assert PrecreationService().run(context) == "truncated 1 full shard group"
-    assert [group.id for group in store.snapshot().groups() if group.truncated_at] == [groups["full"].id]
-    assert [note.text.partition(":")[0] for note in context.notes] == [f"the full shard group {blocked.id} cannot end"]
-    assert store.history(limit=1)[0].summary.startswith("shard 2 of full.autogen is full (1000 B): truncated")
-    assert PrecreationService().run(context) == ""
 
 
 def test_ledger_without_old_entries(local: World, new_context: PassContexts) -> None:

@@ -54,7 +54,7 @@ def test_a_backfill_of_huge_shards_degrades_the_cluster_until_the_printed_comman
     )
     assert judge() == [10, 10, 1]
     words = cli("check", "--any-version").out
-    assert "d.autogen has 1 shard of up to 7.0 GiB, over 4 times its shard size of 1.0 GiB" in words
+    assert "d.autogen has 1 shard (2) of up to 7.0 GiB, over 2 times its shard size of 1.0 GiB" in words
     assert cli(*words.split("`")[1].split()[1:]).code == 0
     assert judge() == [0, 0, 0]
 
