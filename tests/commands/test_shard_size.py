@@ -32,7 +32,7 @@ def report(cluster, group, size, *, shard=0, owner=0):
 
 
 def make_cluster(hourly=None, now=NOON + 20 * MINUTE, **settings):
-    """``hourly``: the bytes by which the shards of the last two weeks have grown in an hour. None: there is no group."""
+    """``hourly``: the bytes by which the shards of the last two weeks have grown in an hour. None: there are none."""
     cluster = SimulatedCluster()
     cluster.add_nodes(2)
     cluster.add_database(replicas=2)

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
+from etcdmeta.commands.group import DeleteShardGroup
 from etcdmeta.commands.group_maintenance import PruneShardGroups, TruncateShardGroups, UntruncateShardGroups
 from etcdmeta.errors import InvalidInput, PointsRefused, Refused
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, WEEK, Duration
@@ -14,7 +14,7 @@ from etcdmeta.model.successors import list_deleted_successors
 from etcdmeta.model.timeline import Timeline
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.records import keys
-from etcdmeta.replication.groups import divide_by_time, list_new_groups
+from etcdmeta.replication.groups import create_groups, divide_by_time
 from tests.commands.conftest import MONDAY
 from tests.commands.test_max_size import make_truncated
 from tests.commands.test_shard_size import NOON, SIZE, make_cluster, span
@@ -22,14 +22,17 @@ from tests.commands.test_shard_size import NOON, SIZE, make_cluster, span
 
 def write(cluster, times):
     """Creates the groups for these points as a router does. Returns the times that are refused."""
+    store = SimpleNamespace(
+        latest=lambda: cluster.snapshot,
+        internal=SimpleNamespace(clock=SimpleNamespace(now=lambda: cluster.now)),
+        execute_all=lambda commands, timeout: cluster.commit(cluster.prepare(*commands)),
+    )
+    create_groups(store, MissingGroup("metrics", "autogen", times[0]), times, lambda: 1)
     points = [SimpleNamespace(time=time) for time in times]
-    while True:
-        timeline = Timeline(cluster.snapshot.policy("metrics"), cluster.now)
-        parts = list(divide_by_time(timeline, cluster.snapshot.route_all("metrics", "", points, series=lambda _: 0)))
-        if not (gaps := [(route, part) for route, part in parts if isinstance(route, MissingGroup)]):
-            return sorted(point.time for route, part in parts if isinstance(route, InvalidInput) for point in part)
-        commands = [CreateShardGroup(database="metrics", at=gap.at) for gap in list_new_groups(timeline, gaps)]
-        assert cluster.commit(cluster.prepare(*commands))
+    routed = cluster.snapshot.route_all("metrics", "", points, series=lambda _: 0)
+    parts = list(divide_by_time(Timeline(cluster.snapshot.policy("metrics"), cluster.now), routed))
+    assert not any(isinstance(route, MissingGroup) for route, _ in parts)
+    return sorted(point.time for route, part in parts if isinstance(route, InvalidInput) for point in part)
 
 
 # --- The age of a point
@@ -78,7 +81,7 @@ def test_far_ahead_the_limit_refuses_only_points_that_need_a_new_group():
     assert LIMIT <= len(times) - len(refused) < LIMIT + PER_COMMIT
     near, far = cluster.now + DAY - 1, cluster.now + DAY + HOUR
     assert write(cluster, [NOON - DAY, cluster.now, near, far, times[0] + MINUTE]) == [far]
-    with pytest.raises(PointsRefused, match="at most 20 shard groups over a day ahead"):
+    with pytest.raises(PointsRefused, match="20 of its shard groups are already over a day ahead"):
         raise Timeline(cluster.snapshot.policy("metrics"), cluster.now).find_refusal(far)
     cluster.alter_policy(shard_size=0)
     assert write(cluster, [far, refused[0]]) == []
