@@ -147,8 +147,8 @@ class Agent:
     cache file.
     """
 
-    _runs_no_queries = False
-    """A subclass sets it if it knows that of its database. See `Node.runs_no_queries`."""
+    _runs_no_queries = _has_rows = False
+    """A subclass sets them if it knows that of its database. See `Node`."""
 
     def __init__(
         self,
@@ -687,6 +687,7 @@ class Agent:
                 database_unchecked=self._is_database_unchecked,
                 insecure=config.insecure,
                 runs_no_queries=self._runs_no_queries,
+                has_rows=self._has_rows,
                 cluster_clock=self._clock,
                 other_etcd=lambda: self._info.other_etcd_report,
                 load=self._measure_load,
@@ -703,6 +704,7 @@ class Agent:
                 log.warning("node %d is not live yet; the agent keeps trying", node_id)
             elif not await run_in_thread(self._clock.wait_until_checked, self._times.attempt):
                 log.warning("node %d uses its own clock until other nodes have answered with theirs", node_id)
+            await run_in_thread(heartbeat.record_kind, self._times.attempt)  # Its thread may be later, or time out.
         self._start_services()
 
     def _check_other_releases(self) -> None:

@@ -31,8 +31,7 @@ from pathlib import Path
 from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.agent.database_check import DatabaseState
 from etcdmeta.agent.datadir import InterruptionHistory
-from etcdmeta.commands.node import RecordDowntime
-from etcdmeta.commands.query import SetQueryUse
+from etcdmeta.commands.node import RecordDowntime, SetNodeKind
 from etcdmeta.consensus.leased_key import LeasedKey
 from etcdmeta.errors import (
     ConfigurationInvalid,
@@ -119,6 +118,7 @@ class Heartbeat:
         database_unchecked: bool = False,
         insecure: bool = False,
         runs_no_queries: bool = False,
+        has_rows: bool = False,
         cluster_clock: ClusterClock | None = None,
         other_etcd: Callable[[], OtherEtcdReport | None] = lambda: None,
         load: Callable[[], NodeLoad | None] = lambda: None,
@@ -139,7 +139,7 @@ class Heartbeat:
         - ``storage_problems``: the same for the problems of the node's storage.
         - ``disk``: the same for the usage of its disk. Each new result costs a write.
         - ``metrics_address``, ``database_unchecked``, ``insecure``: see `Liveness`.
-        - ``runs_no_queries``: see `Node`. The heartbeat records it there while the node is live.
+        - ``runs_no_queries``, ``has_rows``: see `Node`. The heartbeat records them there while the node is live.
         - ``cluster_clock``: it compares the clocks of the nodes through this heartbeat's record.
         - ``other_etcd``: like ``database``, for the nodes that run the cluster on another etcd.
         - ``load``: returns the node's recent work, at each renewal of the lease. Each new result costs a write.
@@ -189,7 +189,7 @@ class Heartbeat:
         self._metrics_address = metrics_address
         self._database_unchecked = database_unchecked
         self._insecure = insecure
-        self._runs_no_queries = runs_no_queries
+        self._kind = SetNodeKind(node_id=node_id, runs_no_queries=runs_no_queries, has_rows=has_rows)
         self._cluster_clock = cluster_clock
         self._other_etcd = other_etcd
         self._load = load
@@ -270,6 +270,17 @@ class Heartbeat:
             self._woken = True
             self._changed.notify_all()
 
+    def record_kind(self, timeout: float) -> bool:
+        """Executes `SetNodeKind` if the node is live and its record differs. Returns whether etcd was asked."""
+        node = self._store.latest().find_node(self._node_id)
+        if node is None or self._kind.is_recorded(node) or not self.is_live:
+            return False
+        try:
+            self._store.execute(self._kind, timeout=timeout)
+        except EtcdMetaError as error:
+            log.debug("node %d: cannot record its kind yet: %s", node.id, error.message)
+        return True
+
     def _on_publication(self, publication: Publication) -> None:
         """Wakes the thread when the node's key disappears: its own key is lost, or another holder is gone.
 
@@ -348,7 +359,7 @@ class Heartbeat:
         try:
             check_not_removed(self._store.latest(), self._node_id)
             delay = self._maintain() if self._live_since else self._acquire()
-            if self._end_downtime() or self._record_query_use():
+            if self._end_downtime() or self.record_kind(self._ttl / 6):
                 delay = min(delay, self.key.next_renewal - self._monotonic())
         except (NodeIdentityRefused, StoreClosed):
             raise
@@ -496,18 +507,6 @@ class Heartbeat:
             self._store.execute(RecordDowntime(node_id=self._node_id), timeout=timeout)
         except EtcdMetaError as error:
             log.debug("node %d: cannot record yet that it is back: %s", self._node_id, error.message)
-        return True
-
-    def _record_query_use(self) -> bool:
-        """Brings `Node.runs_no_queries` up to date. Returns whether etcd was asked."""
-        node = self._store.latest().find_node(self._node_id)
-        if not self._live_since or node is None or node.runs_no_queries == self._runs_no_queries:
-            return False
-        try:
-            command = SetQueryUse(node_id=node.id, runs_no_queries=self._runs_no_queries)
-            self._store.execute(command, timeout=self._ttl / 6)
-        except EtcdMetaError as error:
-            log.debug("node %d: cannot record yet whether it runs continuous queries: %s", node.id, error.message)
         return True
 
     def _mark_lost(self, reason: str) -> float:

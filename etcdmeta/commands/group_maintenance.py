@@ -30,11 +30,13 @@ from etcdmeta.commands.group import (
     update_group,
 )
 from etcdmeta.commands.hold import require_not_held
+from etcdmeta.commands.node import all_nodes_have_rows
 from etcdmeta.errors import InvalidInput, InvalidTime, RecordUnreadable, Refused
 from etcdmeta.model.durations import DAY
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.expiry import expired_groups
 from etcdmeta.model.max_size import find_boundary_group
+from etcdmeta.model.names import name_nodes
 from etcdmeta.model.retention import is_expired
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.successors import list_deleted_successors
@@ -139,7 +141,7 @@ class TruncateShardGroups(Command):
     """Ends live shard groups at ``at``, so that later points go to new groups. Those are spread over all current nodes.
 
     A group that starts after ``at`` is truncated at its own start. Groups that end by ``at``, deleted groups and groups
-    that were already truncated earlier do not change.
+    that were already truncated earlier do not change. A change needs ``force``, unless all nodes have `Node.has_rows`.
 
     Between two steps, a client may create a new group for the time after ``at``. It must not be truncated, too. So the
     command only changes groups that were created up to revision ``as_of``. The first step uses the revision of its
@@ -149,7 +151,7 @@ class TruncateShardGroups(Command):
     commands that create groups.
     Writes: ``group`` of each.
     Result: ``group_ids``, ``as_of``. A notice counts quarantined groups, which are skipped.
-    Errors: `DatabaseNotFound`, `PolicyNotFound`, `InvalidTime`.
+    Errors: `DatabaseNotFound`, `PolicyNotFound`, `InvalidTime`, `Refused`.
     Source: InfluxDB 1.x, TruncateShardGroups.
     """
 
@@ -178,6 +180,16 @@ class TruncateShardGroups(Command):
         notices = _quarantine_notices(snapshot, policies)
         if not step:
             return unchanged(f"no shard group extends beyond {format_time(self.at)}", result, notices)
+        if not (self.force or all_nodes_have_rows(snapshot)):
+            others = [node.id for node in snapshot.nodes() if not node.has_rows]
+            raise Refused(
+                f"cannot truncate: {name_nodes(others) or 'the nodes that join later'} may then return an entry twice, "
+                "if it is written before and after the truncation",
+                value=others,
+                rule="only a reference node or a node from a storage class is known to return it once",
+                remedy="`etcdmeta plan rebalance` also moves shards that take writes; to truncate nevertheless, add "
+                "--force, or force=True in Python",
+            )
         builder = TransactionBuilder()
         for group in step:
             update_group(builder, group)

@@ -330,6 +330,40 @@ class SetNodeWeight(Command):
         return builder.build(f"node {node.id} ({node.host}) has weight {after} instead of {before}", result)
 
 
+class SetNodeKind(Command):
+    """Sets `Node.runs_no_queries` and `Node.has_rows`, to be known while the node is down. An agent does this itself.
+
+    Compares: ``mod(node/N)``.
+    Writes: ``node/N``.
+    Result: ``node_id``.
+    Errors: `NodeNotFound`.
+    """
+
+    NAME: ClassVar[str] = "set node kind"
+
+    node_id: int
+    runs_no_queries: bool = False
+    has_rows: bool = False
+
+    def prepare(self, context: CommandContext) -> PreparedTransaction:
+        node = get_unremoved_node(context.snapshot, self.node_id)
+        queries = "runs no" if self.runs_no_queries else "may run"
+        summary = f"node {node.id} has {'rows' if self.has_rows else 'no rows'}, and {queries} continuous queries"
+        if self.is_recorded(node):
+            return unchanged(summary, {"node_id": node.id})
+        builder = TransactionBuilder().update(keys.node(node.id), node, **self.model_dump(exclude={"node_id"}))
+        return builder.build(summary, {"node_id": node.id})
+
+    def is_recorded(self, node: Node) -> bool:
+        """Whether the node's record already says this."""
+        return (node.runs_no_queries, node.has_rows) == (self.runs_no_queries, self.has_rows)
+
+
+def all_nodes_have_rows(snapshot: Snapshot) -> bool:
+    """Whether there are nodes, and each has `Node.has_rows`. Only then may anything advise a truncation."""
+    return bool(snapshot.nodes()) and all(node.has_rows for node in snapshot.nodes())
+
+
 def format_weight(weight: float) -> str:
     """Returns ``2`` or ``0.5``, with all digits, so that the text means the same weight in a command."""
     return repr(weight).removesuffix(".0")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Final
 
@@ -10,14 +11,16 @@ from pydantic import BeforeValidator, PlainValidator
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
 from etcdmeta.commands.drops import claim_policy_name, record_drop
 from etcdmeta.commands.max_size_notices import describe_max_size
+from etcdmeta.commands.node import all_nodes_have_rows
 from etcdmeta.commands.node_selector_notices import describe_node_selector
-from etcdmeta.commands.shard_size_notices import describe_accepted_shards, describe_shard_size
+from etcdmeta.commands.shard_size_notices import _count_new_shards, describe_accepted_shards, describe_shard_size
 from etcdmeta.commands.tiering_notices import describe_tiering
 from etcdmeta.errors import InvalidInput, PolicyExists, ReplicationFactorTooLow
 from etcdmeta.model.auto_replicas import DEFAULT_REPLICAS, count_auto_replicas, describe_auto_replicas
 from etcdmeta.model.byte_sizes import MAX_SIZE, describe_size_setting, to_size_setting
 from etcdmeta.model.durations import Duration, require_duration_unit
 from etcdmeta.model.entities import RetentionPolicy
+from etcdmeta.model.group_lengths import choose_length, find_growth
 from etcdmeta.model.labels import check_labels, show_node_selector
 from etcdmeta.model.names import check_name, format_policy, pluralize
 from etcdmeta.model.node_selector import NodeSelector
@@ -179,7 +182,7 @@ class AlterPolicy(Command):
     ``mod(db/D/info)``.
     Writes: ``rp/P/info``; for a new name it deletes ``name/E1`` and writes ``name/E2``; for a new default
     ``db/D/info``.
-    Result: ``database_id``, ``policy_id``. A notice says if longer groups keep the new durations from taking effect.
+    Result: ``database_id``, ``policy_id``. A notice says if longer groups delay new durations or lower sizes.
     Others say how many shards a shard size leads to, why it or the max size cannot be kept, and that the max size still
     applies with a longer duration. Those of a node selector also say how much is misplaced, and those of a move by
     age how many bytes will move, and whether they fit. For that of a new default, see `SetDefaultPolicy`.
@@ -313,8 +316,13 @@ def _describe_effects(context: CommandContext, policy: PolicyView, update: Mappi
     snapshot, database = context.snapshot, policy.database.name
     altered = policy.record.model_copy(update=update)
     notices = describe_accepted_shards(policy) if update else []
-    if "duration" in update or "group_duration" in update:
-        notices += _describe_long_groups(policy, altered, context.now)
+    old, now = policy.record, context.now
+    is_smaller = any(0 < update.get(size, 0) < (getattr(old, size) or math.inf) for size in ("shard_size", "max_size"))
+    if is_smaller and (growth := find_growth(policy, now)):
+        length = choose_length(altered, growth, _count_new_shards(snapshot, altered, now))
+        notices += _describe_long_groups(policy, altered, Duration(length), now)
+    elif "duration" in update or "group_duration" in update:
+        notices += _describe_long_groups(policy, altered, altered.group_duration, now)
     if update.keys() - {"name", "max_size"}:  # Each of the other settings can change the number of shards.
         notices += describe_shard_size(snapshot, database, altered, policy, context.now)
     notices += describe_max_size(snapshot, database, altered, policy, context.now)
@@ -324,12 +332,10 @@ def _describe_effects(context: CommandContext, policy: PolicyView, update: Mappi
     return notices
 
 
-def _describe_long_groups(policy: PolicyView, altered: RetentionPolicy, now: int) -> list[str]:
-    """Returns notices about the groups that will take new points for longer than a new group would."""
+def _describe_long_groups(policy: PolicyView, altered: RetentionPolicy, length: Duration, now: int) -> list[str]:
+    """Returns notices about the groups that will take new points for longer than a new group of ``length`` would."""
     groups = [
-        group
-        for group in policy.groups_between(now, MAX_TIME)
-        if group.effective_end - max(group.start, now) > altered.group_duration
+        each for each in policy.groups_between(now, MAX_TIME) if each.effective_end - max(each.start, now) > length
     ]
     if not groups:
         return []
@@ -337,14 +343,15 @@ def _describe_long_groups(policy: PolicyView, altered: RetentionPolicy, now: int
     if len(groups) > 1:
         subject = f"{pluralize(len(groups), 'shard group')} still take"
     end = format_time(max(group.effective_end for group in groups))
-    command = "etcdmeta group truncate " + quote_arguments(
-        format_policy(policy.database.name, altered.name), options="--at now"
-    )
-    notices = [f"{subject} points until {end}; to begin groups of {altered.group_duration.influxql()} now: `{command}`"]
+    notices = [f"{subject} points until {end}, although new groups last at most {length.influxql()}"]
+    if may_truncate := all_nodes_have_rows(policy.snapshot):
+        name = format_policy(policy.database.name, altered.name)
+        notices[0] += f"; to begin one now: `etcdmeta group truncate {quote_arguments(name, options='--at now')}`"
     if altered.duration != FOREVER:
         # Retention goes by the original end, because a truncated group may already have points up to there.
         expiry = format_time(min(groups[0].end + altered.duration, MAX_TIME))
-        notices.append(f"the points in shard group {groups[0].id} expire only at {expiry}, even if you truncate it")
+        caveat = ", even if you truncate it" if may_truncate else ""
+        notices.append(f"the points in shard group {groups[0].id} expire only at {expiry}{caveat}")
     return notices
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import ClassVar
 
 from etcdmeta.commands.base import Command, CommandContext, PreparedTransaction, TransactionBuilder, unchanged
-from etcdmeta.commands.node import get_unremoved_node
 from etcdmeta.errors import InvalidInput, QueryExists, Refused
 from etcdmeta.model.entities import ContinuousQuery
 from etcdmeta.model.names import check_printable_name
@@ -22,29 +21,6 @@ ONLY_STORED_NOTICE = (
 def no_node_runs_queries(snapshot: Snapshot) -> bool:
     """Whether there are nodes, and each has `Node.runs_no_queries`."""
     return bool(snapshot.nodes()) and all(node.runs_no_queries for node in snapshot.nodes())
-
-
-class SetQueryUse(Command):
-    """Sets `Node.runs_no_queries`, so that it is also known while the node is down. An agent does this itself.
-
-    Compares: ``mod(node/N)``.
-    Writes: ``node/N``.
-    Result: ``node_id``.
-    Errors: `NodeNotFound`.
-    """
-
-    NAME: ClassVar[str] = "set query use"
-
-    node_id: int
-    runs_no_queries: bool
-
-    def prepare(self, context: CommandContext) -> PreparedTransaction:
-        node = get_unremoved_node(context.snapshot, self.node_id)
-        summary = f"node {node.id} {'runs no' if self.runs_no_queries else 'may run'} continuous queries"
-        if node.runs_no_queries == self.runs_no_queries:
-            return unchanged(summary, {"node_id": node.id})
-        builder = TransactionBuilder().update(keys.node(node.id), node, runs_no_queries=self.runs_no_queries)
-        return builder.build(summary, {"node_id": node.id})
 
 
 class CreateContinuousQuery(Command):

@@ -584,7 +584,8 @@ class Node(Record):
 
     The node's share of the shards is in proportion to its ``weight``. ``agent_weight``: the one in its agent's
     settings, if they have one. ``runs_no_queries``: its database runs no continuous queries, and forwards to no
-    subscriptions. It is False if that is unknown.
+    subscriptions. ``has_rows``: its database is a `DatabaseNode`, which returns a point once even if two shard groups
+    have it. Both are False if unknown.
     """
 
     id: Id
@@ -603,6 +604,7 @@ class Node(Record):
     weight: float = 1.0
     agent_weight: float | None = None
     runs_no_queries: bool = False
+    has_rows: bool = False
 
     def is_in_maintenance(self, now: int) -> bool:
         """Whether the node may be down at ``now`` (nanoseconds) without a repair or an alert."""

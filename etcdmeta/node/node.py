@@ -128,6 +128,7 @@ class DatabaseNode(BaseNode):
     The start raises the errors of `Agent` and of `Gate`.
     """
 
+    _has_rows = True
     _times: NodeTimes
     _require_serving: Callable[[], _Serving]
     _wait_until_serving: Callable[[], Coroutine[Any, Any, _Serving]]

@@ -65,7 +65,7 @@ class _SearchedDatabase(CountedDatabase):
 
     def truncate(self, at: int) -> None:
         self._stage.note(f"truncate the newest shard group at {at}")
-        self._stage.store.truncate_shard_groups(at, database=self._name)
+        self._stage.store.truncate_shard_groups(at, database=self._name, force=True)
         for machine in self._stage.machines:
             self._stage.update_map(machine)
 

@@ -7,6 +7,7 @@ from functools import cache
 from typing import NamedTuple
 
 from etcdmeta.commands.group import choose_new_owners
+from etcdmeta.commands.node import all_nodes_have_rows
 from etcdmeta.model.names import format_policy, name_nodes, pluralize
 from etcdmeta.model.node_preferences import NodePreferences, Unmatched, count_owners_by_pool
 from etcdmeta.model.shard_growth import find_largest_shard
@@ -33,7 +34,7 @@ def find_idle_nodes(snapshot: Snapshot, now: int, least_size: int = LEAST_SHARD_
 
     There are none while a plan is active, because that may move the current shards.
     """
-    if not _can_create_groups(snapshot) or any(plan.is_active for plan in snapshot.plans()):
+    if not _may_truncate(snapshot) or any(plan.is_active for plan in snapshot.plans()):
         return []
     targets = set(filter(snapshot.is_live, find_target_nodes(snapshot)))
     preferences = NodePreferences(snapshot.nodes())
@@ -73,11 +74,11 @@ def find_idle_nodes(snapshot: Snapshot, now: int, least_size: int = LEAST_SHARD_
     return list(filter(None, found))
 
 
-def _can_create_groups(snapshot: Snapshot) -> bool:
-    """Whether the cluster is in order so far that an operator should end a group."""
+def _may_truncate(snapshot: Snapshot) -> bool:
+    """Whether the nodes have rows, and the cluster is in order so far that an operator should end a group."""
     if snapshot.cluster is None or snapshot.cluster.read_only or snapshot.unreadable:
         return False
-    return not (snapshot.is_held or snapshot.has_unaccepted_restore)
+    return all_nodes_have_rows(snapshot) and not (snapshot.is_held or snapshot.has_unaccepted_restore)
 
 
 def advise_on_idle_nodes(found: Sequence[IdleNodes]) -> list[Advice]:

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from etcdmeta.commands.node import all_nodes_have_rows
 from etcdmeta.model.entities import MAX_NAMED_IDS, NodeProblem, NodeProblemKind
 from etcdmeta.model.names import list_some, name_nodes, quote_name
 from etcdmeta.model.node_problems import CAUSES_OF_FAILURES, list_problems
@@ -55,6 +56,7 @@ class ReportedProblem:
     reporters: Sequence[int]
     databases: Sequence[str]
     faulty_ids: Sequence[int] = ()
+    may_truncate: bool = False
 
     @classmethod
     def of(cls, snapshot: Snapshot, reports: dict[int, NodeProblem]) -> ReportedProblem:
@@ -65,7 +67,7 @@ class ReportedProblem:
         latest = first.model_copy(update={"until": max(problem.until for problem in problems)})
         ends = (first.node_ids, tuple(reports)) if first.kind == NodeProblemKind.UNREACHABLE else ()
         faulty_ids = next((end for end in ends if all(snapshot.capabilities(each).is_unreachable for each in end)), ())
-        return cls(latest, list(reports), names, faulty_ids)
+        return cls(latest, list(reports), names, faulty_ids, all_nodes_have_rows(snapshot))
 
     @property
     def can_fail_clients(self) -> bool:
@@ -137,7 +139,7 @@ class ReportedProblem:
         )
         names = (quote_name(name) for name in self.databases[:MAX_NAMED_IDS])
         commands = [f"`etcdmeta group truncate {quote_arguments(name, options='--at now')}`" for name in names]
-        if not commands:
+        if not (commands and self.may_truncate):
             return step
         return f"{step} If a deletion already refuses new points, begin new shards: {', '.join(commands)}."
 

@@ -387,7 +387,8 @@ class AsyncMethods:
     ) -> tuple[Outcome, ...]:
         """End all current shard groups at the time ``at``.
 
-        Later points go to new groups, which are placed on the nodes that exist then.
+        Later points go to new groups, which are placed on the nodes that exist then. Unless each node is a
+        `DatabaseNode`, this needs ``force``: others return an entry twice that is written before and after.
         """
 
     async def prune_shard_groups(self, deleted_before: AnyTime, *, timeout: float | None = None) -> tuple[Outcome, ...]:

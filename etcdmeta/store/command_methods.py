@@ -303,7 +303,8 @@ class CommandMethods(ABC):
     ) -> tuple[Outcome, ...]:
         """End all current shard groups at the time ``at``.
 
-        Later points go to new groups, which are placed on the nodes that exist then.
+        Later points go to new groups, which are placed on the nodes that exist then. Unless each node is a
+        `DatabaseNode`, this needs ``force``: others return an entry twice that is written before and after.
         """
         command = commands.TruncateShardGroups(at=to_time(at), database=database, policy=policy, force=force)
         return execute_all_steps(self, command, timeout=timeout)

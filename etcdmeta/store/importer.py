@@ -506,7 +506,7 @@ class _ImportedRecords:
         for node in self._source.nodes(include_removed=True):
             if (node_id := self._nodes[node.id]) in self._record.new_nodes:
                 # The node has no agent and no gate in this cluster yet.
-                unknown = dict.fromkeys(("reports_liveness", "uses_gate", "runs_no_queries"), False)
+                unknown = dict.fromkeys(("reports_liveness", "uses_gate", "runs_no_queries", "has_rows"), False)
                 changes = {"id": node_id, "identity_hash": b"", **unknown}
                 yield [*encode_entity(node.model_copy(update=changes))]
         for user in self._source.users():

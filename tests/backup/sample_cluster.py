@@ -47,7 +47,7 @@ def fill_cluster(store: MetaStore, *, groups: int = 3) -> None:
     store.set_owner_status(shard.id, second, OwnerStatus.LEAVING)
     store.begin_copy(made[2].shards[0].id, made[2].shards[0].owners[0].node_id, find_other_node(made[2].shards[0]))
     store.delete_shard_group(made[1].id)
-    store.truncate_shard_groups(at=NOW + 2 * DAY + DAY // 2)
+    store.truncate_shard_groups(at=NOW + 2 * DAY + DAY // 2, force=True)
     for name, admin in (("zoe", True), ("ann", False), ('O\'Hara "q"', False)):
         store.create_user(name, f"password of {name}", admin=admin)
     store.grant("ann", "metrics", "read")

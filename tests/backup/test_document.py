@@ -258,7 +258,7 @@ def test_any_metadata_is_written_and_read_again(metadata: ClusterMetadata) -> No
             Node,
             cluster_document.DocumentNode,
             {"identity_hash", "reports_liveness", "down_since", "uses_gate", "agent_labels", "copies_failed_at"}
-            | {"maintenance_until", "maintenance_reason", "runs_no_queries"},
+            | {"maintenance_until", "maintenance_reason", "runs_no_queries", "has_rows"},
         ),
     ],
 )

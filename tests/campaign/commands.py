@@ -61,7 +61,7 @@ def random_command(rng: random.Random, snapshot: Snapshot) -> Command:
     rare: list[Callable[[], Command]] = [
         lambda: DropDatabase(name=database),
         lambda: DropPolicy(database=database, name=policy),
-        lambda: TruncateShardGroups(at=at, database=database),
+        lambda: TruncateShardGroups(at=at, database=database, force=True),
         lambda: BeginNodeRemoval(node_id=target),
         lambda: FinishNodeRemoval(node_id=target),
     ]

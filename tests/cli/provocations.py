@@ -21,8 +21,9 @@ from etcdmeta.commands.doubts import ReportDoubts
 from etcdmeta.commands.hold import ReportFiles
 from etcdmeta.commands.job import PauseJob
 from etcdmeta.commands.leftovers import ReportLeftovers
+from etcdmeta.commands.node import SetNodeKind
 from etcdmeta.commands.node_maintenance import StartMaintenance
-from etcdmeta.commands.query import CreateContinuousQuery, SetQueryUse
+from etcdmeta.commands.query import CreateContinuousQuery
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.commands.verification import ReportFinding
 from etcdmeta.consensus.etcd import EtcdStrategy
@@ -530,7 +531,7 @@ def keep_query_on_reference_nodes(scene: Scene) -> None:
     scene.create()
     scene.store.execute(CreateContinuousQuery(database="metrics", name="means", query="SELECT"))
     for node_id in (1, 2, 3):
-        scene.store.execute(SetQueryUse(node_id=node_id, runs_no_queries=True))
+        scene.store.execute(SetNodeKind(node_id=node_id, runs_no_queries=True))
 
 
 def exceed_max_size_twice(scene: Scene) -> None:

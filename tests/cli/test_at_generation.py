@@ -180,14 +180,14 @@ def test_undo_truncation(etcd_cli: Cli, store: MetaStore) -> None:
     store.add_node("a:8088")
     store.create_database("metrics", duration="30d")
     group = store.create_shard_group("metrics", "autogen", NOON)
-    store.truncate_shard_groups(NOON + 10**9)
+    store.truncate_shard_groups(NOON + 10**9, force=True)
     assert etcd_cli("group", "truncate", "--undo").code == 2
     assert etcd_cli("group", "truncate", "metrics").code == 2
     assert etcd_cli("group", "truncate", "metrics", "--undo", "--dry-run").code == 0
     result = etcd_cli("group", "truncate", "--undo", "--group", str(group.id), "--yes", "-o", "json")
     assert result.code == 0, result
     assert result.items[0]["truncatedAt"] is None
-    store.truncate_shard_groups(NOON + 10**9)
+    store.truncate_shard_groups(NOON + 10**9, force=True)
     later = store.create_shard_group("metrics", "autogen", NOON + 10**10)
     result = etcd_cli("group", "truncate", "metrics", "--undo", "--yes")
     assert result.code == 4

@@ -292,7 +292,7 @@ def test_live_groups_never_overlap(make_cluster, steps) -> None:
         elif what != "delete" or groups:
             command = {
                 "create": lambda argument=argument: create(MONDAY + argument * DAY),
-                "truncate": lambda argument=argument: TruncateShardGroups(at=MONDAY + argument * DAY),
+                "truncate": lambda argument=argument: TruncateShardGroups(at=MONDAY + argument * DAY, force=True),
                 "delete": lambda argument=argument, groups=groups: DeleteShardGroup(
                     group_id=groups[argument % len(groups)].id
                 ),

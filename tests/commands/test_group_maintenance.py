@@ -1,5 +1,6 @@
 """Commands for many shard groups: precreate, truncate and prune."""
 
+from contextlib import nullcontext
 from itertools import pairwise
 
 import pytest
@@ -7,8 +8,8 @@ import pytest
 from etcdmeta.commands import group_maintenance
 from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import PrecreateShardGroups, PruneShardGroups, TruncateShardGroups
-from etcdmeta.commands.node import UpdateNode
-from etcdmeta.errors import DatabaseNotFound, InvalidInput, InvalidTime, NodesRequired, PolicyNotFound
+from etcdmeta.commands.node import SetNodeKind, UpdateNode
+from etcdmeta.errors import DatabaseNotFound, InvalidInput, InvalidTime, NodesRequired, PolicyNotFound, Refused
 from etcdmeta.model.durations import DAY, HOUR, WEEK
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.states import NodeState
@@ -181,7 +182,7 @@ def test_truncate(three_nodes, start, end, truncated, deleted, after) -> None:
             deleted_at=1 if deleted else None,
         )
     )
-    transaction = three_nodes.run(TruncateShardGroups(at=MONDAY))
+    transaction = three_nodes.run(TruncateShardGroups(at=MONDAY, force=True))
     expected = None if after is None else MONDAY + after * DAY
     changed = three_nodes.snapshot.group(900)
     assert (changed.truncated_at, changed.start, changed.end) == (expected, group.start, group.end)
@@ -189,9 +190,38 @@ def test_truncate(three_nodes, start, end, truncated, deleted, after) -> None:
     assert transaction.result["group_ids"] == ([900] if transaction.changed else [])
 
 
+@pytest.mark.parametrize(
+    ("have_rows", "named"),
+    [([True, True, True], None), ([True, False, True], "n2 may"), ([False, True, False], "n1, n3 may")],
+)
+def test_truncate_needs_force_unless_all_nodes_have_rows(three_nodes, have_rows, named) -> None:
+    three_nodes.add_group(MONDAY)
+    for node_id, has_rows in enumerate(have_rows, 1):
+        three_nodes.run(SetNodeKind(node_id=node_id, has_rows=has_rows))
+    assert not three_nodes.prepare(TruncateShardGroups(at=MONDAY + WEEK)).changed
+    with pytest.raises(Refused, match=f"{named} .* twice") if named else nullcontext():
+        assert three_nodes.prepare(TruncateShardGroups(at=MONDAY + DAY)).changed
+
+
+def test_truncate_ignores_removed_nodes_but_needs_one_node(cluster) -> None:
+    cluster.add_nodes(2)
+    cluster.add_database()
+    cluster.add_group(MONDAY)
+    cluster.run(SetNodeKind(node_id=2, has_rows=True))
+
+    def remove(node_id):
+        cluster.put(keys.node(node_id), cluster.snapshot.node(node_id).model_copy(update={"state": "removed"}))
+
+    remove(1)
+    assert cluster.prepare(TruncateShardGroups(at=MONDAY + DAY)).changed
+    remove(2)
+    with pytest.raises(Refused, match="nodes that join later"):
+        cluster.prepare(TruncateShardGroups(at=MONDAY + DAY))
+
+
 def test_truncate_compares_and_writes_each_group(three_nodes) -> None:
     groups = [three_nodes.add_group(MONDAY), three_nodes.add_group(MONDAY + WEEK)]
-    transaction = three_nodes.prepare(TruncateShardGroups(at=MONDAY + DAY))
+    transaction = three_nodes.prepare(TruncateShardGroups(at=MONDAY + DAY, force=True))
     group_keys = [keys.group(1, 1, g.start, g.id) for g in groups]
     assert list(transaction.compares) == [
         Compare.mod_revision(k, g.mod_revision) for k, g in zip(group_keys, groups, strict=True)
@@ -202,7 +232,7 @@ def test_truncate_compares_and_writes_each_group(three_nodes) -> None:
 def test_new_groups_follow_truncated_groups(three_nodes) -> None:
     three_nodes.add_group(MONDAY)
     three_nodes.add_group(MONDAY + WEEK)
-    three_nodes.run(TruncateShardGroups(at=MONDAY + DAY))
+    three_nodes.run(TruncateShardGroups(at=MONDAY + DAY, force=True))
     assert not three_nodes.run(TruncateShardGroups(at=MONDAY + DAY)).changed
     three_nodes.add_group(MONDAY + 3 * DAY)
     three_nodes.add_group(MONDAY + 8 * DAY)
@@ -215,7 +245,7 @@ def test_truncate_a_database_or_a_policy(cluster, database, policy, changed) -> 
     for name in ("a", "b"):
         cluster.add_database(name)
         cluster.add_group(MONDAY, name)
-    transaction = cluster.run(TruncateShardGroups(at=MONDAY + 1, database=database, policy=policy))
+    transaction = cluster.run(TruncateShardGroups(at=MONDAY + 1, database=database, policy=policy, force=True))
     assert len(transaction.result["group_ids"]) == changed
 
 
@@ -225,7 +255,7 @@ def test_groups_created_between_two_steps_are_not_truncated(cluster) -> None:
     cluster.add_database(group_duration="1h")
     for hour in range(group_maintenance.MAX_GROUPS_PER_STEP + 5):
         cluster.add_group(MONDAY + hour * HOUR)
-    command = TruncateShardGroups(at=MONDAY + 1)
+    command = TruncateShardGroups(at=MONDAY + 1, force=True)
     first = cluster.run(command)
     assert first.more
     new = cluster.add_group(MONDAY + 2 * HOUR)
@@ -251,7 +281,7 @@ def test_truncate_refuses_invalid_input(three_nodes, command, error) -> None:
 def test_truncate_skips_unreadable_groups_with_a_notice(three_nodes) -> None:
     three_nodes.add_group(MONDAY)
     three_nodes.write([Put(keys.group(1, 1, MONDAY + WEEK, 77), b"\xff")])
-    transaction = three_nodes.run(TruncateShardGroups(at=MONDAY + 1))
+    transaction = three_nodes.run(TruncateShardGroups(at=MONDAY + 1, force=True))
     assert len(transaction.result["group_ids"]) == 1
     assert transaction.notices == ("skipped 1 unreadable shard group of metrics.autogen",)
 
@@ -306,6 +336,6 @@ def test_steps_have_a_limited_size(cluster, monkeypatch) -> None:
     cluster.add_database()
     for week in range(3):
         cluster.add_group(MONDAY + week * WEEK)
-    transactions = cluster.run_all_steps(TruncateShardGroups(at=MONDAY))
+    transactions = cluster.run_all_steps(TruncateShardGroups(at=MONDAY, force=True))
     assert sum(len(transaction.result["group_ids"]) for transaction in transactions) == 3
     assert len(transactions) > 1

@@ -7,7 +7,8 @@ from contextlib import nullcontext
 import pytest
 
 from etcdmeta.commands.database import CreateDatabase
-from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery, SetQueryUse
+from etcdmeta.commands.node import SetNodeKind
+from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
 from etcdmeta.commands.subscription import CreateSubscription
 from etcdmeta.errors import (
     DatabaseNotFound,
@@ -59,7 +60,7 @@ def test_refused_only_if_every_node_reports_that_it_runs_none(command, reports, 
     node_ids = cluster.add_nodes(len(reports))
     cluster.run(CreateDatabase(name="m"))
     for node_id, report in zip(node_ids, reports, strict=True):
-        cluster.run(SetQueryUse(node_id=node_id, runs_no_queries=report))
+        cluster.run(SetNodeKind(node_id=node_id, runs_no_queries=report))
     with pytest.raises(Refused, match="no node of this cluster") if is_refused else nullcontext():
         cluster.run(command)
 

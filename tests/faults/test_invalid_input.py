@@ -189,7 +189,7 @@ def test_invalid_durations(world: World, store: MetaStore, duration: str | int) 
 def test_times_outside_of_the_allowed_range(world: World, store: MetaStore, at: int) -> None:
     for call in (
         lambda: store.create_shard_group("metrics", "", at=at),
-        lambda: store.truncate_shard_groups(at),
+        lambda: store.truncate_shard_groups(at, force=True),
         lambda: store.precreate_shard_groups(at),
         lambda: store.prune_shard_groups(at),
     ):

@@ -162,3 +162,10 @@ def stored_ids(store: MetaStore, *, without: str = "") -> tuple[list[int], list[
     databases = [database for database in store.snapshot().databases() if database.name != without]
     groups = [g for d in databases for p in d.policies() for g in p.groups()]
     return sorted(g.id for g in groups), sorted(s.id for g in groups for s in g.shards)
+
+
+def test_an_imported_node_is_of_unknown_kind(meta_store):
+    node = Node(id=1, host="n1:8088", has_rows=True, runs_no_queries=True)
+    run_import(meta_store, make_request(make_metadata(databases=0, users=0, nodes=(), more=(node,))))
+    (imported,) = meta_store.snapshot().nodes()
+    assert (imported.has_rows, imported.runs_no_queries) == (False, False)

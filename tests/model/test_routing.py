@@ -124,7 +124,7 @@ def test_route_names_the_group_to_create_and_then_the_owners(store: MetaStore) -
 def test_batch_agrees_with_single_points(store: MetaStore) -> None:
     for hour in (1, 2):
         store.create_shard_group("metrics", "", hour * HOUR)
-    store.truncate_shard_groups(2 * HOUR + 5)
+    store.truncate_shard_groups(2 * HOUR + 5, force=True)
     times = [HOUR, 2 * HOUR - 1, 2 * HOUR, 2 * HOUR + 5, 3 * HOUR, 3 * HOUR + 1]
     points = [Point(time, "cpu", {"z": f"{n}", "a": "b"}) for n in range(20) for time in times]
     snapshot = store.snapshot()

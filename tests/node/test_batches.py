@@ -146,7 +146,7 @@ def test_rows_go_to_the_shards_of_their_points_also_after_the_groups_have_change
     piece.number_versions(0)
     parts = piece.take_batch(Timeline(meta_store.snapshot().policy("metrics"), NOW), PageBudget.AS_COLUMNS)
 
-    meta_store.truncate_shard_groups(NOW + 50 * HOUR)
+    meta_store.truncate_shard_groups(NOW + 50 * HOUR, force=True)
     meta_store.add_node("db-3:8088")
     for point in points:
         meta_store.create_shard_group("metrics", "", point.time)

@@ -302,6 +302,8 @@ def test_versions_that_are_ahead_are_reported_also_after_a_restart(rig):
     warning = f"versions of points are ahead until {format_time(problem.until)} (database {database})"
     wait_for_screen(rig, "health", 10, warning, f"etcdmeta group truncate {database} --at now")
     assert rig.run("check").code == 1
+    rig.store.add_node("without-rows:8088")
+    assert "truncate" not in wait_for_screen(rig, "health", 10, warning, "Send overwrites again")
     with all_clocks_ahead():
         wait_for_problems(rig)
     wait_for_problems(rig, "versions-ahead")

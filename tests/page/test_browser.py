@@ -98,8 +98,8 @@ def test_a_shard_covers_its_whole_time_span(page, serve, etcd_store):
         etcd_store.create_database(database, group_duration=duration)
         for day, hour in times:
             etcd_store.create_shard_group(database, "", datetime(2026, 1, day, hour, tzinfo=UTC))
-    etcd_store.truncate_shard_groups(datetime(2026, 1, 7, tzinfo=UTC), database="cut")
-    etcd_store.truncate_shard_groups(datetime(2026, 1, 5, tzinfo=UTC), database="void")
+    etcd_store.truncate_shard_groups(datetime(2026, 1, 7, tzinfo=UTC), database="cut", force=True)
+    etcd_store.truncate_shard_groups(datetime(2026, 1, 5, tzinfo=UTC), database="void", force=True)
     page.open(serve())
     page.wait_for("#map", "6 of 6 ok")
     # The cells begin on the 5th (twice), the 7th, the 8th at 0, 10 and 11 o'clock, the 9th, and the 20th.

@@ -194,7 +194,7 @@ def test_the_last_count_must_read_every_file(checker):
 @pytest.mark.long
 @pytest.mark.parametrize(("in_new_group", "missing"), [([1, 2], 0), ([2], 1)])
 def test_after_a_truncation_one_of_the_groups_must_be_complete(checker, meta_store, in_new_group, missing):
-    meta_store.truncate_shard_groups(15)
+    meta_store.truncate_shard_groups(15, force=True)
     [shard] = meta_store.create_shard_group(DATABASE, "autogen", 20).shards
     put(checker, 2, [10])
     for node in in_new_group:

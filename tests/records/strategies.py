@@ -186,6 +186,7 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         joined_at=times,
         down_since=times,
         runs_no_queries=st.booleans(),
+        has_rows=st.booleans(),
         weight=st.just(1.0) | st.floats(allow_nan=False),
         agent_weight=_optional(st.just(1.0) | st.floats(allow_nan=False)),
     ),

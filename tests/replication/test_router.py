@@ -292,7 +292,7 @@ def test_reads_are_consistent_unless_the_cache_is_chosen(db):
 @one_way
 def test_reads_cover_the_original_span_of_truncated_groups(db):
     db.create(nodes=1, replicas=1)
-    db.store.truncate_shard_groups(NOW + 100)
+    db.store.truncate_shard_groups(NOW + 100, force=True)
     db.write(at=NOW + 200)
     for start, end, shards in [(200, 300, [1, 2]), (0, 100, [1]), (-5, 0, []), (5, 5, [])]:
         assert [read.shard.id for read in db.router.shards_between("metrics", "", NOW + start, NOW + end)] == shards

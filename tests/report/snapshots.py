@@ -66,6 +66,7 @@ class ClusterBuilder:
         down_since: int = 0,
         host: str = "",
         labels: Mapping[str, str] | None = None,
+        has_rows: bool = False,
     ) -> None:
         """Add a node. ``live`` None: it never reported."""
         host = host or f"h{node_id}:8088"
@@ -76,6 +77,7 @@ class ClusterBuilder:
             state=state,
             reports_liveness=live is not None,
             down_since=down_since,
+            has_rows=has_rows,
         )
         self.put(keys.node(node_id), record)
         self._kvs[keys.host_name(host)] = encode_name_ref(node_id)

@@ -9,6 +9,7 @@ from etcdmeta.shard_server import Entry
 from tests.rigs.nodes import HOUR, NOW
 from tests.rigs.times import without_patience
 from tests.rigs.waiting import TIMEOUT, wait_until
+from tests.shard_server.engine import FileEngine
 from tests.shard_server.rig import SERIES, fail, hanging, make_times, query, write
 
 
@@ -62,10 +63,28 @@ def test_each_shard_with_entries_gives_one_answer_and_no_query_creates_a_shard(r
 @pytest.mark.long
 def test_an_entry_that_is_sent_again_after_a_truncation_is_in_two_answers(rig, shard):
     write(shard.others[0], shard, b"twice", first=10)
-    rig.store.truncate_shard_groups(NOW + 5)
+    rig.store.truncate_shard_groups(NOW + 5, force=True)
     shard.others[0].store.read_consistent()
     write(shard.others[0], shard, b"twice", first=10)
     assert query(shard.others[0], shard) == b"firsttwicetwice"
+
+
+@pytest.mark.long
+def test_a_truncation_needs_force_while_a_shard_server_is_a_node(rig):
+    with_rows, server = rig.make_node(config={"tls": rig.tls}, routes=lambda _: ()), rig.make_server()
+    with_rows.start()
+    database = rig.create_shard(replicas=1).database
+    assert with_rows.store.truncate_shard_groups(NOW + 9, database=database)[0].changed
+
+    server.start()
+    rig.store.read_consistent()
+    with pytest.raises(errors.Refused, match=f"truncate: n{server.node_id} may then return an entry twice"):
+        rig.store.truncate_shard_groups(NOW + 5, database=database)
+
+    with_rows.stop()
+    assert rig.store.read_consistent().node(with_rows.node_id).has_rows, "it is known while the node is down"
+    rig.make_successor(with_rows, storage=FileEngine).start()
+    assert not rig.store.read_consistent().node(with_rows.node_id).has_rows
 
 
 @pytest.mark.long

@@ -53,6 +53,7 @@ from etcdmeta.commands.node import (
     FinishNodeRemoval,
     LabelNode,
     RecordDowntime,
+    SetNodeKind,
     SetNodeWeight,
     UndrainNode,
     UpdateNode,
@@ -70,7 +71,7 @@ from etcdmeta.commands.plan import (
 )
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy, DropPolicy, SetDefaultPolicy
 from etcdmeta.commands.problem import RecordProblem
-from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery, SetQueryUse
+from etcdmeta.commands.query import CreateContinuousQuery, DropContinuousQuery
 from etcdmeta.commands.replication import BeginCatchUp, MarkMissedWrites, SetGateUse
 from etcdmeta.commands.restore import AnnounceRestore, CompleteRestore
 from etcdmeta.commands.restore_doubts import DoubtShard, RecallNode, ReportShortfall
@@ -141,7 +142,7 @@ BASE: tuple[Command, ...] = (
     CreatePolicy(database="metrics", name="long", duration=Duration(0), replicas=1, group_duration=Duration(HOUR)),
     *(CreateShardGroup(database="metrics", at=NOW + hours * HOUR) for hours in (0, 1, 5, 9)),
     DeleteShardGroup(group_id=3),
-    TruncateShardGroups(at=NOW + 9 * HOUR + 60),
+    TruncateShardGroups(at=NOW + 9 * HOUR + 60, force=True),
     CreateUser(name="bob", password_hash=HASH),
     CreateUser(name="ann", password_hash=HASH, admin=True),
     GrantPrivilege(user="bob", database="metrics", privilege=Privilege.ALL),
@@ -233,7 +234,7 @@ def create_base() -> Base:
     _create_full_groups(cluster)
     confirmation = _drop_unseen(cluster)
     requests = (
-        (confirmation, CreateDatabase(name="dropped"), SetQueryUse(node_id=8, runs_no_queries=True)),
+        (confirmation, CreateDatabase(name="dropped"), SetNodeKind(node_id=8, runs_no_queries=True, has_rows=True)),
         (CreateShardGroup(database="sized", at=NOW + 2 * DAY),),
         (AlterPolicy(database="sized", name="autogen", shard_size=0, max_size=15 * 10**5),),
         (ExpireBySize(now=NOW, database="sized", policy="autogen"),),
@@ -339,7 +340,7 @@ def _commands(shard: int, other: int, source: int, target: int, another: int, le
         DeleteShardGroup(group_id=1),
         DeleteShardGroup(group_id=3),
         PrecreateShardGroups(until=NOW + 3 * HOUR),
-        TruncateShardGroups(at=NOW + 60, database="metrics"),
+        TruncateShardGroups(at=NOW + 60, database="metrics", force=True),
         PruneShardGroups(deleted_before=NOW + 1),
         AddNode(host="g:1", cluster_id=2, epoch=2),
         AddNode(host="a:1", cluster_id=2, epoch=2),

@@ -21,7 +21,7 @@ def create_truncated_group(store: MetaStore) -> int:
     store.add_node("a:1")
     store.create_database("metrics", duration="inf", group_duration="1d")
     group = store.create_shard_group("metrics", "autogen", NOW)
-    store.truncate_shard_groups(NOW + STEP)
+    store.truncate_shard_groups(NOW + STEP, force=True)
     assert store.snapshot().group(group.id).truncated_at == NOW + STEP
     return group.id
 
@@ -78,7 +78,7 @@ def test_many_groups_are_untruncated_in_steps(local: World) -> None:
     count = MAX_UNTRUNCATED_PER_STEP + 3
     for number in range(count):
         store.create_shard_group("metrics", "autogen", NOW + number * DAY)
-    store.truncate_shard_groups(NOW)
+    store.truncate_shard_groups(NOW, force=True)
     first = store.execute(UntruncateShardGroups(database="metrics"))
     assert first.more
     assert store.execute(UntruncateShardGroups(database="metrics")).more is False

@@ -24,9 +24,9 @@ from etcdmeta.commands.holders import ReportDamagedLeftovers
 from etcdmeta.commands.job import PauseJob, ResumeJob
 from etcdmeta.commands.leftovers import DeleteLeftovers, DiscardShardFiles, ReportLeftovers
 from etcdmeta.commands.max_size import ExpireBySize
+from etcdmeta.commands.node import SetNodeKind
 from etcdmeta.commands.node_maintenance import StartMaintenance
 from etcdmeta.commands.problem import RecordProblem
-from etcdmeta.commands.query import SetQueryUse
 from etcdmeta.commands.replication import MarkMissedWrites, SetGateUse
 from etcdmeta.commands.restore_doubts import DoubtShard
 from etcdmeta.commands.shard import FailOwner
@@ -76,7 +76,7 @@ def fill_newest_cluster(store):
     store.propose(plan_decommission(store.snapshot(), [3]))
     store.execute(SetGateUse(node_id=1, uses_gate=True))
     _drop_unseen(store)
-    store.execute(SetQueryUse(node_id=1, runs_no_queries=True))
+    store.execute(SetNodeKind(node_id=1, runs_no_queries=True, has_rows=True))
     store.execute(StartMaintenance(node_id=1, duration="1h", reason="new kernel"))
     store.execute(ResumeJob(name="means"))
     store.execute(PauseJob(name="means", reason="it needs too much memory"))

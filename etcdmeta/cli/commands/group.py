@@ -184,7 +184,9 @@ def truncate(
     """End shard groups early: later points go to new groups. Asks for confirmation.
 
     Groups that already end by then, deleted groups and truncated groups do not change. --undo works as long as no
-    other group covers the time that was cut off. A truncated group expires no sooner than before.
+    other group covers the time that was cut off. A truncated group expires no sooner than before. Needs --force
+    unless all nodes are reference nodes or come from a storage class: others return an entry twice that is written
+    before and after.
     """
     database, name = parse_policy(policy) if policy else (None, None)
     if undo:

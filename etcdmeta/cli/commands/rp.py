@@ -176,12 +176,12 @@ def alter(
 ) -> None:
     """Change a retention policy. Existing shard groups keep their times.
 
-    Asks for confirmation if a shorter duration lets shard groups expire. A shorter --shard-duration takes effect when
-    the existing groups end; `group truncate` ends them now. With --shard-size, the current group ends early if one of
-    its shards is full. A new or lower --max-size shows the groups that exceed it, asks for confirmation, and deletes
-    them at once: see `etcdmeta help lifecycle`. --nodes replaces the old labels, and says how many copies are on other
-    nodes; `plan rebalance` moves those. With --move-after and --move-to, old shards move by themselves; the command
-    says how many bytes will move, and whether they fit.
+    Asks for confirmation if a shorter duration lets shard groups expire. A shorter --shard-duration or a lower
+    --shard-size takes effect when the existing groups end; the command says when that is. A new or lower --max-size
+    shows the groups that exceed it, asks for confirmation, and deletes them at once: see `etcdmeta help lifecycle`.
+    --nodes replaces the old labels, and says how many copies are on other nodes; `plan rebalance` moves those. With
+    --move-after and --move-to, old shards move by themselves; the command says how many bytes will move, and whether
+    they fit.
     """
     database, name = parse_full_policy(policy)
     of_groups = duration, replicas, shard_duration, shards_per_group, shard_size, max_size

@@ -92,7 +92,7 @@ class NameRef(_message.Message):
     def __init__(self, id: _Optional[int] = ...) -> None: ...
 
 class Node(_message.Message):
-    __slots__ = ("id", "host", "labels", "state", "identity_hash", "reports_liveness", "joined_at", "down_since", "uses_gate", "agent_labels", "copies_failed_at", "maintenance_until", "maintenance_reason", "weight", "agent_weight", "runs_no_queries")
+    __slots__ = ("id", "host", "labels", "state", "identity_hash", "reports_liveness", "joined_at", "down_since", "uses_gate", "agent_labels", "copies_failed_at", "maintenance_until", "maintenance_reason", "weight", "agent_weight", "runs_no_queries", "has_rows")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -123,6 +123,7 @@ class Node(_message.Message):
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     AGENT_WEIGHT_FIELD_NUMBER: _ClassVar[int]
     RUNS_NO_QUERIES_FIELD_NUMBER: _ClassVar[int]
+    HAS_ROWS_FIELD_NUMBER: _ClassVar[int]
     id: int
     host: str
     labels: _containers.ScalarMap[str, str]
@@ -139,7 +140,8 @@ class Node(_message.Message):
     weight: float
     agent_weight: float
     runs_no_queries: bool
-    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: _Optional[bool] = ..., joined_at: _Optional[int] = ..., down_since: _Optional[int] = ..., uses_gate: _Optional[bool] = ..., agent_labels: _Optional[_Mapping[str, str]] = ..., copies_failed_at: _Optional[int] = ..., maintenance_until: _Optional[int] = ..., maintenance_reason: _Optional[str] = ..., weight: _Optional[float] = ..., agent_weight: _Optional[float] = ..., runs_no_queries: _Optional[bool] = ...) -> None: ...
+    has_rows: bool
+    def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., state: _Optional[str] = ..., identity_hash: _Optional[bytes] = ..., reports_liveness: _Optional[bool] = ..., joined_at: _Optional[int] = ..., down_since: _Optional[int] = ..., uses_gate: _Optional[bool] = ..., agent_labels: _Optional[_Mapping[str, str]] = ..., copies_failed_at: _Optional[int] = ..., maintenance_until: _Optional[int] = ..., maintenance_reason: _Optional[str] = ..., weight: _Optional[float] = ..., agent_weight: _Optional[float] = ..., runs_no_queries: _Optional[bool] = ..., has_rows: _Optional[bool] = ...) -> None: ...
 
 class FileReport(_message.Message):
     __slots__ = ("epoch", "shards", "kept", "released", "is_final", "merge", "merged_shards", "merged_sources", "failed_shards", "failed_sources", "failure", "packed", "is_checked", "unlisted", "unnoted")

@@ -209,8 +209,9 @@ def test_groups(metrics: Cli) -> None:
     assert metrics("group", "show", created["id"]).out.startswith("Group:")
     assert metrics("group", "show", "99").code == 3
     assert metrics("group", "show", "x").code == 2
-    assert metrics("group", "truncate", "metrics", "--at", NOW).code == 2, "no terminal to ask on"
-    assert metrics("group", "truncate", "metrics", "--at", NOW, "--yes").code == 0
+    assert "--force" in metrics("group", "truncate", "metrics", "--at", NOW).err, "refused before the question"
+    assert metrics("group", "truncate", "metrics", "--at", NOW, "--force").code == 2, "no terminal to ask on"
+    assert metrics("group", "truncate", "metrics", "--at", NOW, "--force", "--yes").code == 0
     assert metrics("group", "list", "-o", "json").items[0]["truncatedAt"] == "2026-11-23T12:00:00Z"
     assert metrics("group", "truncate", "metrics", "--at", NOW, "--yes").out.count("nothing changed") == 1
     assert metrics("group", "delete", created["id"], "--yes").code == 0
@@ -345,7 +346,7 @@ CHANGES = [
     ("group", "delete", "1"),
     ("group", "delete", "--expired"),
     ("group", "precreate", "--ahead", "30d"),
-    ("group", "truncate", "--at", NOW),
+    ("group", "truncate", "--at", NOW, "--force"),
     ("cq", "create", "metrics", "r", "SELECT 1"),
     ("cq", "drop", "metrics", "q"),
     ("sub", "create", "metrics.autogen", "t", "http://h:1"),

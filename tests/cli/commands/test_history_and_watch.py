@@ -51,7 +51,7 @@ def change_everything(store: MetaStore) -> None:
     store.grant("ann", "metrics", "read")
     store.create_continuous_query("metrics", "cq", "SELECT mean(x) INTO y FROM z GROUP BY time(1m)")
     store.create_subscription("metrics", "autogen", "sub", "ALL", ["udp://h:9090"])
-    store.truncate_shard_groups(NOON + 10**9)
+    store.truncate_shard_groups(NOON + 10**9, force=True)
     store.drop_database("metrics")
     store.create_database("end")
 

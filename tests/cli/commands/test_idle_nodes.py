@@ -61,7 +61,7 @@ def test_the_screens_name_a_command_that_spreads_the_writes(etcd_cluster, etcd_p
 def make_cluster(owners, replicas, shards_per_group=0, nodes=7):
     cluster = ClusterBuilder()
     for node_id in range(1, nodes + 1):
-        cluster.node(node_id)
+        cluster.node(node_id, has_rows=True)
     policy = cluster.policy("db", "rp", replicas=replicas)
     changed = policy.model_copy(update={"shards_per_group": shards_per_group})
     cluster.put(keys.policy_info(policy.database_id, policy.id), changed)
@@ -96,7 +96,8 @@ def report(cluster, **fields):
 @pytest.mark.parametrize(
     "change",
     [
-        lambda cluster: cluster.node(2, state="draining"),
+        lambda cluster: cluster.node(2, state="draining", has_rows=True),
+        lambda cluster: cluster.node(2, has_rows=False),
         lambda cluster: report(cluster, database_problem="connection refused"),
         lambda cluster: report(cluster, disk=DiskUsage(used_bytes=99, free_bytes=1)),
         lambda cluster: report(cluster, storage_problems=(StorageProblem(kind="full", since=NOW),)),

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from etcdmeta import MetaStore
-from etcdmeta.commands.node import DrainNode
+from etcdmeta.commands.node import DrainNode, SetNodeKind
 from etcdmeta.model.entities import DiskUsage, Liveness
 from etcdmeta.model.shard_growth import LargestShard
 from etcdmeta.records import keys
@@ -243,6 +243,7 @@ def test_only_matching_nodes_are_said_to_get_no_writes(run, store, world, monkey
     store.create_shard_group("d", "autogen", time.time_ns())
     for node_id in (1, 2, 3, 4):
         report_live(world, store, node_id)
+        store.execute(SetNodeKind(node_id=node_id, has_rows=True))
     assert "no writes" not in run("node list")
     store.label_node(4, SSD)
     assert "n4 gets no writes" in run("node list")

@@ -7,9 +7,13 @@ import time
 import pytest
 
 from etcdmeta import MetaStore
-from etcdmeta.model.durations import DAY, HOUR
+from etcdmeta.commands.node import SetNodeKind
+from etcdmeta.commands.policy import AlterPolicy
+from etcdmeta.commands.sizes import ReportSizes
+from etcdmeta.model.durations import DAY, HOUR, WEEK
 from etcdmeta.model.expiry import expired_groups
 from etcdmeta.model.times import parse_time
+from tests.commands.conftest import MONDAY, SimulatedCluster
 
 
 def create_two_weeks(store):
@@ -28,6 +32,9 @@ def create_two_weeks(store):
 def test_the_advice_begins_short_groups(etcd_cli, etcd_cluster, etcd_prefix, command):
     with MetaStore.open(etcd_cluster.endpoints, cluster=etcd_prefix, timeout=60) as store:
         _, next_week = create_two_weeks(store)
+        without_rows = etcd_cli(*shlex.split(command), "--dry-run").out
+        assert ("still take" in without_rows, "truncate" in without_rows) == (True, False)
+        store.execute(SetNodeKind(node_id=1, has_rows=True))
         assert "group truncate" in etcd_cli(*shlex.split(command), "--dry-run").out
         said = etcd_cli(*shlex.split(command)).messages
         (advice,) = re.findall("`etcdmeta (.*?)`", said)
@@ -51,3 +58,30 @@ def test_the_advice_begins_short_groups(etcd_cli, etcd_cluster, etcd_prefix, com
 def test_only_longer_groups_are_named(meta_store, change, notices):
     create_two_weeks(meta_store)
     assert len(meta_store.alter_policy("my db", "autogen", **change).notices) == notices
+
+
+@pytest.mark.parametrize(
+    ("before", "change", "is_measured", "is_named"),
+    [
+        ({}, {"shard_size": "100MiB"}, True, True),
+        ({}, {"max_size": "1000MiB"}, True, True),
+        ({"shard_size": 2**40}, {"shard_size": "100MiB"}, True, True),
+        ({}, {"shard_size": "100MiB"}, False, False),
+        ({}, {"shard_size": "1TiB"}, True, False),
+        ({"shard_size": 2**20}, {"shard_size": "100MiB"}, True, False),
+        ({"shard_size": 2**20, "max_size": 2**30}, {"shard_size": 0}, True, False),
+    ],
+)
+def test_a_lower_size_names_the_group_that_outlasts_it(before, change, is_measured, is_named):
+    cluster = SimulatedCluster()
+    (node_id,) = cluster.add_nodes(1)
+    cluster.add_database()
+    last_week, this_week = cluster.add_group(MONDAY - WEEK), cluster.add_group(MONDAY)
+    cluster.alter_policy(**before)
+    cluster.now = MONDAY + DAY
+    if is_measured:
+        sizes = {last_week.shards[0].id: 700 * 2**20, this_week.shards[0].id: 100 * 2**20}
+        for command in ReportSizes.split(node_id, cluster.snapshot.position.epoch, [0], sizes):
+            cluster.run(command)
+    notices = cluster.run(AlterPolicy(database="metrics", name="autogen", **change)).notices
+    assert any(f"group {this_week.id} still takes points until" in notice for notice in notices) == is_named

@@ -139,7 +139,7 @@ def test_shard_groups_from_creation_to_pruning(world: World) -> None:
     later = store.create_shard_group("metrics", "", at=group.end)
     assert later.start == group.end
 
-    (outcome,) = store.truncate_shard_groups(NOW + 1)
+    (outcome,) = store.truncate_shard_groups(NOW + 1, force=True)
     assert set(outcome.result["group_ids"]) == {group.id, later.id}
     successor = store.create_shard_group("metrics", "", at=NOW + 2)
     assert (successor.start, successor.end) == (NOW + 1, group.end)

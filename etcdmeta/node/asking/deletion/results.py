@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -52,14 +52,14 @@ class DeletionResult:
     warning: str = ""
 
 
-def warn_of_refused_writes(until: int, *, policies: Iterable[str], covers_future: bool, is_dry_run: bool) -> str:
-    """``policies``: each as ``DB.POLICY``. ``covers_future``: whether new points can fall into the deletion's range."""
+def warn_of_refused_writes(until: int, *, policies: Sequence[str], covers_future: bool, is_dry_run: bool) -> str:
+    """``policies``: those to truncate, as ``DB.POLICY``. ``covers_future``: whether new points can be in the range."""
     effect = "would refuse" if is_dry_run else "refuses"
     text = (
         f"some selected points have versions that are ahead of the clock, so the deletion {effect} writes of the "
         f"selected series and times until {format_time(until)}"
     )
-    if not covers_future:
+    if not covers_future or not (policies or is_dry_run):
         return f"{text}; write such points after that time"
     if is_dry_run:
         return f"{text}; to keep taking new points, end it at the present, as with WHERE time < now()"
