@@ -33,7 +33,7 @@ def test_the_screens_name_a_command_that_spreads_the_writes(etcd_cluster, etcd_p
         for screen in ("health", "check", "shard status", "node list"):
             assert "truncate" not in rig.do(screen), "two points are no load"
 
-        large = LargestShard(shard_id=1, size=LEAST_SHARD_SIZE, shard_count=1)
+        large = LargestShard(size=LEAST_SHARD_SIZE, shard_count=1)
         monkeypatch.setattr("etcdmeta.report.idle_nodes.find_largest_shard", lambda *_: large)
         for screen in ("shard status", "node list"):
             answer = rig.run(screen)
