@@ -95,6 +95,8 @@ class Write:
         self.deadline = time.monotonic() + SECONDS
         self.sends = {}
         self.refused_tickets = set()
+        self.accepted_from = math.inf
+        """The earliest time that the agent has accepted. The router's own clock may be ahead."""
 
 
 def in_thread(work, *arguments):
@@ -277,6 +279,9 @@ class Node:
 
     # --- The router
 
+    def now(self):
+        return time.time_ns()
+
     def write(self, database, *points):
         write = Write()
         while points := self.write_round(used := self.map, database, points, write):
@@ -287,11 +292,13 @@ class Node:
 
     def write_round(self, used, database, points, write):
         """Returns the points that are not acknowledged yet."""
-        groups, by_shard = used.default_groups(database)[1], {}
-        for point in points:
+        (policy, groups), by_shard = used.default_groups(database), {}
+        kept_from = self.now() - policy.duration if policy and policy.duration else -math.inf
+        for point in sorted(points, key=lambda point: point.time):
             group = next((g for g in groups if g.start <= point.time < g.write_end), None)
-            if group is None:
+            if group is None or point.time < min(kept_from, write.accepted_from):
                 self.call_and_wait("CreateGroup", database=database, time=point.time)
+                write.accepted_from = min(write.accepted_from, point.time)
                 return points
             index = series_hash(series_key(point.measurement, point.tags)) % len(group.shards)
             by_shard.setdefault((group.id, index), []).append(point)
@@ -428,7 +435,7 @@ class Node:
                     asked[node_id].add_done_callback(lambda _: self.extra_reads.release())
             wait(asked.values(), READ_PATIENCE_SECONDS, FIRST_COMPLETED)
             if (rows := self.take_first_answer(asked)) is not None:
-                return rows
+                return [row for row in rows if not any(each.start <= row[0] < each.end for each in group.left_out)]
         raise Refusal("SHARD_UNAVAILABLE")
 
     def take_first_answer(self, asked):

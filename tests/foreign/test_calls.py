@@ -59,7 +59,7 @@ def test_updates_lead_to_the_same_map_as_a_new_stream(etcd_store, stack, client,
     copying = store.latest().shard(1).owner(2)
     assert (copying.in_write_set, copying.takes_writes) == (True, False)  # the field is the first of these
     assert owners(store.fail_owner(1, 2, "disk full")) == [(True, True), (False, False)]
-    truncated = after(store.truncate_shard_groups(5)).groups[group.id]
+    truncated = after(store.truncate_shard_groups(5, force=True)).groups[group.id]
     assert (truncated.start, truncated.write_end, truncated.end) == (group.start, 5, group.end)
     assert after(store.alter_policy("metrics", "autogen", new_name="ü")).policies[1].name == "ü".encode()
     after(store.create_shard_group("metrics", "", 5))

@@ -19,6 +19,7 @@ from google.protobuf.message_factory import GetMessageClass
 from etcdmeta import errors, point_hash
 from etcdmeta.agent import Agent
 from etcdmeta.copies.merging import merge_copies
+from etcdmeta.model.durations import DAY, HOUR
 from etcdmeta.model.files_after_restore_rules import kept_files
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
@@ -72,6 +73,37 @@ def test_a_dropped_name_is_free_when_the_node_has_raised_its_floor(etcd_store, s
     dropped = etcd_store.drop_database("metrics")
     etcd_store.create_database("metrics", timeout=60)
     assert json.loads((node.folder / "floor").read_text())["generation"] >= dropped.generation
+
+
+def test_the_agent_judges_an_old_point_that_has_a_group(etcd_store, start_agent, start_node, monkeypatch):
+    node, old = start_node(start_agent()), point(2)._replace(time=NOW - 30 * DAY)
+    etcd_store.create_database("metrics")
+    node.write(b"metrics", point(1), old)
+    etcd_store.alter_policy("metrics", "autogen", duration="14d")
+    node.call_and_wait("CurrentVersion")
+    error, _ = expect_error(lambda: node.write(b"metrics", point(3), old._replace(tags={"n": "4"})))
+    assert isinstance(error, errors.PointsRefused)
+
+    monkeypatch.setattr(node, "now", lambda: NOW + 30 * DAY)
+    node.write(b"metrics", point(5))
+    assert numbers(node.read(b"metrics")) == {1, 2, 5}
+
+
+def test_no_overwritten_value_returns_when_a_successor_is_deleted(etcd_store, start_agent, start_node):
+    store, node = etcd_store, start_node(start_agent())
+    store.create_database("metrics")
+    group = store.create_shard_group("metrics", "", NOW)
+    cut, end = group.start + HOUR, group.start + 2 * HOUR
+    node.write(b"metrics", *(point(1)._replace(time=at) for at in (cut - 1, cut, end - 1, end)))
+    store.truncate_shard_groups(cut, force=True)
+    node.call_and_wait("CurrentVersion")
+    store.alter_policy("metrics", "autogen", group_duration="1h")
+    node.write(b"metrics", point(1)._replace(time=cut, value="2", version=1))
+    assert [value for *_, value in node.read(b"metrics")] == ["1", "2", "1", "1"]
+
+    store.delete_shard_group(store.read_consistent().policy("metrics", "").group_id_at(cut))
+    assert [at for at, *_ in node.read(b"metrics")] == [cut - 1, end]
+    assert node.map.groups == foreign.ShardMap(None, node.call("WatchShardMap")).groups
 
 
 class SlowNode(foreign.Node):
@@ -165,7 +197,7 @@ def test_it_puts_points_where_the_library_looks_for_them(etcd_store, start_agent
     etcd_store.create_database("metrics", replicas=1)
     for number in range(12):
         if number == 6:
-            etcd_store.truncate_shard_groups(NOW)
+            etcd_store.truncate_shard_groups(NOW, force=True)
             nodes[1].call_and_wait("CurrentVersion")
         nodes[1].write(b"metrics", point(number))
         route = etcd_store.read_consistent().route("metrics", "", NOW, "cpu", point(number).tags)

@@ -15,7 +15,8 @@ from etcdmeta.model.entities import ShardOwner, find_min_copies
 from etcdmeta.model.names import text_to_bytes
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
-from etcdmeta.model.tables import Tables
+from etcdmeta.model.successors import list_deleted_successors
+from etcdmeta.model.tables import PolicyTable, Tables
 from etcdmeta.records import keys
 from etcdmeta.records.codec import decode_owner, parse_group, summarise_group
 from etcdmeta.records.pb import records_pb2
@@ -74,6 +75,8 @@ def _changed_entries(sent: MapSource | None, source: MapSource, groups: set[int]
         for policy_id in had.keys() & has.keys():
             if before is not None and _replicas(before, database_id, policy_id) != replicas_of(database_id, policy_id):
                 groups.update(new.databases[database_id].policies[policy_id].live_group_ids())  # for `min_copies`
+            tables = (each.databases[database_id].policies[policy_id] for each in (old, new))
+            groups.update(_find_changed_left_out(*tables))
     groups.update(find_groups_of_changed_policies(old, new))
     for group_id in groups:
         yield _group_entry(after, group_id, replicas_of)
@@ -83,6 +86,14 @@ def _find_changed_gaps(sent: MapSource | None, source: MapSource) -> set[int]:
     """The ids of their databases."""
     old, new = {} if sent is None else sent.gaps, source.gaps
     return set() if old is new else {key.database_id for key in {*old, *new} if old.get(key) != new.get(key)}
+
+
+def _find_changed_left_out(old: PolicyTable, new: PolicyTable) -> Iterator[int]:
+    """The ids of the truncated groups whose deleted successors may differ. Their own records do not show that."""
+    changed = set(old.deleted) ^ set(new.deleted) if new.truncated and old.deleted is not new.deleted else ()
+    return (
+        group_id for low, high, _ in changed for start, end, group_id in new.truncated if start < high and low < end
+    )
 
 
 def _replicas(snapshot: Snapshot, database_id: int, policy_id: int) -> int:
@@ -120,6 +131,7 @@ def _policy(snapshot: Snapshot, policy: PolicyView, gaps: Sequence[Gap]) -> pb.M
         database=text_to_bytes(policy.database.name),
         name=text_to_bytes(policy.name),
         is_default=policy.is_default,
+        duration=policy.duration,
         incomplete=is_unreadable or bool(gaps),
         gaps=[] if is_unreadable else [pb.MapPolicy.Gap(**gap._asdict()) for gap in gaps],
     )
@@ -138,6 +150,10 @@ def _group_entry(snapshot: Snapshot, group_id: int, replicas_of: Callable[[int, 
     shards = entry.groups.add(
         id=group_id, policy_id=row[4], start=group.start, end=group.end, write_end=group.effective_end, revision=row[1]
     ).shards
+    if group.is_truncated:
+        policy = snapshot.database_by_id(row[3]).policy_by_id(row[4])
+        for span in list_deleted_successors(policy, snapshot.group(group_id)):
+            entry.groups[0].left_out.add(start=span.start, end=span.end)
     replicas = replicas_of(row[3], row[4])
     for shard in stored.shards[:]:
         facts = [

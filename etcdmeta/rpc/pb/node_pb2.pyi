@@ -71,7 +71,7 @@ class MapNode(_message.Message):
     def __init__(self, id: _Optional[int] = ..., host: _Optional[str] = ..., down: _Optional[bool] = ..., starts_revision: _Optional[int] = ..., live_revision: _Optional[int] = ..., crash_revision: _Optional[int] = ...) -> None: ...
 
 class MapPolicy(_message.Message):
-    __slots__ = ("id", "database", "name", "is_default", "incomplete", "gaps")
+    __slots__ = ("id", "database", "name", "is_default", "incomplete", "gaps", "duration")
     class Gap(_message.Message):
         __slots__ = ("start", "end", "reason")
         START_FIELD_NUMBER: _ClassVar[int]
@@ -87,16 +87,25 @@ class MapPolicy(_message.Message):
     IS_DEFAULT_FIELD_NUMBER: _ClassVar[int]
     INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
     GAPS_FIELD_NUMBER: _ClassVar[int]
+    DURATION_FIELD_NUMBER: _ClassVar[int]
     id: int
     database: bytes
     name: bytes
     is_default: bool
     incomplete: bool
     gaps: _containers.RepeatedCompositeFieldContainer[MapPolicy.Gap]
-    def __init__(self, id: _Optional[int] = ..., database: _Optional[bytes] = ..., name: _Optional[bytes] = ..., is_default: _Optional[bool] = ..., incomplete: _Optional[bool] = ..., gaps: _Optional[_Iterable[_Union[MapPolicy.Gap, _Mapping]]] = ...) -> None: ...
+    duration: int
+    def __init__(self, id: _Optional[int] = ..., database: _Optional[bytes] = ..., name: _Optional[bytes] = ..., is_default: _Optional[bool] = ..., incomplete: _Optional[bool] = ..., gaps: _Optional[_Iterable[_Union[MapPolicy.Gap, _Mapping]]] = ..., duration: _Optional[int] = ...) -> None: ...
 
 class MapGroup(_message.Message):
-    __slots__ = ("id", "policy_id", "start", "end", "write_end", "revision", "shards")
+    __slots__ = ("id", "policy_id", "start", "end", "write_end", "revision", "shards", "left_out")
+    class Range(_message.Message):
+        __slots__ = ("start", "end")
+        START_FIELD_NUMBER: _ClassVar[int]
+        END_FIELD_NUMBER: _ClassVar[int]
+        start: int
+        end: int
+        def __init__(self, start: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...
     ID_FIELD_NUMBER: _ClassVar[int]
     POLICY_ID_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
@@ -104,6 +113,7 @@ class MapGroup(_message.Message):
     WRITE_END_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    LEFT_OUT_FIELD_NUMBER: _ClassVar[int]
     id: int
     policy_id: int
     start: int
@@ -111,7 +121,8 @@ class MapGroup(_message.Message):
     write_end: int
     revision: int
     shards: _containers.RepeatedCompositeFieldContainer[MapShard]
-    def __init__(self, id: _Optional[int] = ..., policy_id: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., write_end: _Optional[int] = ..., revision: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ...) -> None: ...
+    left_out: _containers.RepeatedCompositeFieldContainer[MapGroup.Range]
+    def __init__(self, id: _Optional[int] = ..., policy_id: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., write_end: _Optional[int] = ..., revision: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ..., left_out: _Optional[_Iterable[_Union[MapGroup.Range, _Mapping]]] = ...) -> None: ...
 
 class MapShard(_message.Message):
     __slots__ = ("id", "token", "owners", "min_copies", "pull_sources")

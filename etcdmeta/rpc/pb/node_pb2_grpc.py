@@ -101,7 +101,8 @@ class DataNodeServicer:
     def CreateGroup(self, request, context):
         """All other calls require the right to execute.
 
-        Creates the shard group for a point, if there is none. POINTS_REFUSED: retention would delete it at once.
+        Judges a point's time, and creates the one shard group for it, if there is none. POINTS_REFUSED: the time is too
+        old for the policy, even if a group has it, or too far ahead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
