@@ -237,7 +237,7 @@ def test_too_few_nodes_are_a_warning_that_fails_no_check(run, store):
 
 
 def test_only_matching_nodes_are_said_to_get_no_writes(run, store, world, monkeypatch):
-    large = LargestShard(shard_id=1, size=1 << 30, shard_count=1)
+    large = LargestShard(size=1 << 30, shard_count=1)
     monkeypatch.setattr("etcdmeta.report.idle_nodes.find_largest_shard", lambda *_: large)
     select(store, replicas=1)
     store.create_shard_group("d", "autogen", time.time_ns())
