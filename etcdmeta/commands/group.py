@@ -20,14 +20,14 @@ from etcdmeta.commands.base import (
 from etcdmeta.errors import NodesRequired
 from etcdmeta.model.entities import DiskUsage, Node, RetentionPolicy, ShardGroup, Zone
 from etcdmeta.model.group_lengths import GroupPlanner
-from etcdmeta.model.max_size import find_start_by_size
 from etcdmeta.model.node_preferences import ALL_MATCH, NodePreferences, Unmatched, count_owners_by_pool
 from etcdmeta.model.probes import find_unconfirmed_nodes
-from etcdmeta.model.retention import group_window, is_expired
+from etcdmeta.model.retention import group_window
 from etcdmeta.model.returning import are_all_returning, find_returning_nodes
 from etcdmeta.model.shares import weight_of
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.states import OwnerStatus
+from etcdmeta.model.timeline import Timeline
 from etcdmeta.model.times import MIN_TIME, check_time, format_time
 from etcdmeta.placement.new_groups import (
     choose_group_owners,
@@ -85,7 +85,7 @@ class CreateShardGroup(Command):
         group = add_group(builder, context, policy, self.at, OwnerChooser(snapshot, context.now))
         require_nodes_unchanged(builder, snapshot, owner_node_ids(group))
         notices = []
-        if is_expired(group.end, policy.duration, context.now) or self.at < find_start_by_size(policy, context.now):
+        if not Timeline(policy, context.now).keeps(self.at):
             notices.append(f"{_policy_name(policy)} does not keep data of that age: retention will delete the group")
         return builder.build(_describe_new_group(policy, group), {"group_id": group.id}, notices=notices)
 

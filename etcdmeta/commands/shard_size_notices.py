@@ -47,7 +47,7 @@ def describe_shard_size(
 
 def warn_of_shard_sizes(snapshot: Snapshot, now: int) -> list[str]:
     """Returns a warning for each policy whose shard size cannot be kept, as far as the snapshot shows that."""
-    policies = [policy for policy in snapshot.policies_with_short_groups() if policy.shard_size]
+    policies = [policy for database in snapshot.databases() for policy in database.policies() if policy.shard_size]
     warnings = list(filter(None, (_warn_of_policy(policy, now) for policy in policies)))
     if (more := len(warnings) - _MAX_WARNINGS) > 0:
         others = pluralize(more, "other policy", "other policies")

@@ -56,21 +56,20 @@ def choose_length(policy: RetentionPolicy, growth: float | None, shard_count: in
 
 
 class GroupPlanner:
-    """Plans the groups of a policy at the time ``now``. ``shard_count``: that of a new group; 0 estimates it.
-
-    ``horizon``: the times from then on are *far ahead*. A client with a wrong time zone stays before it.
-    """
+    """Plans the groups of a policy at the time ``now``. ``shard_count``: that of a new group; 0 estimates it."""
 
     def __init__(self, policy: PolicyView, now: int, shard_count: int = 0) -> None:
         self.policy = policy
-        self.horizon = now + _DAY * LEAST_LENGTH
+        self._horizon = now + _DAY * LEAST_LENGTH
+        """The times from then on are *far ahead*. A client with a wrong time zone stays before it."""
         self._now = now
         self._shard_count = shard_count
 
     def choose_range(self, time: int, *, is_successor: bool = False) -> TimeRange:
         """Returns the range of a new group for a time that has none. Raises `InvalidTime`.
 
-        ``is_successor``: the group is created in advance to follow another one, and not for a point.
+        ``is_successor``: the group is created in advance to follow another one, and not for a point. Points ahead
+        only double the latest group that has begun, so that they reserve no long one before the load is known.
         """
         gap = self.policy.find_gap(time)
         if not self.policy.record.has_short_groups:
@@ -79,20 +78,19 @@ class GroupPlanner:
         if time < this_hour:
             past = TimeRange(gap.start, min(gap.end, this_hour))
             return past if self._is_flooded else _cut_round(past, time, self._backfill_length)
-        if time >= self.horizon and not is_successor:  # The load of that time is unknown.
+        if time >= self._horizon and not is_successor:  # The load of that time is unknown.
             return _cut_round(gap, time, LEAST_LENGTH)
         last = next(self.policy.spans_until(time), None)
-        longest = min(self._present_length, _double(last)) if last else LEAST_LENGTH
-        return _cut_evenly(TimeRange(max(gap.start, this_hour), gap.end), time, max(longest, LEAST_LENGTH))
+        begun = last if is_successor else next(self.policy.spans_until(self._now), None)
+        longest: int = LEAST_LENGTH
+        if last and begun and self._find_creation(begun.id) < begun.end:  # A backfill says nothing about the load.
+            longest = max(longest, min(_double(last), _double(begun), self._present_length))
+        return _cut_evenly(TimeRange(max(gap.start, this_hour), gap.end), time, longest)
 
     @cached_property
     def _present_length(self) -> int:
-        """Only a group that has taken the present says something about the load, so no backfill is doubled."""
-        latest = next(self.policy.spans_until(self._now), None)
-        if latest is None or self._find_creation(latest.id) >= latest.end:
-            return LEAST_LENGTH
-        growth = max(find_growth(self.policy, self._now) or 0, measure_surge(self.policy, self._now, LEAST_LENGTH))
-        return min(_double(latest), self._fit(growth))
+        surge = measure_surge(self.policy, self._now, LEAST_LENGTH)
+        return self._fit(max(find_growth(self.policy, self._now) or 0, surge))
 
     @cached_property
     def _backfill_length(self) -> int:

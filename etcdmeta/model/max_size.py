@@ -7,7 +7,8 @@ Groups are deleted by reported numbers and without a person, so every doubt keep
 - Groups of the future neither count nor are deleted, because the clock of a client may be years ahead.
 - A group counts with at most half the max size. Otherwise a large one would be deleted as soon as it has ended, with
   points that are minutes old. The newest group, which is usually that of the present, is never deleted.
-- A truncated group may have points up to its original end, so it is not deleted before the groups that end sooner.
+- A truncated group may have points up to its original end, so it goes after the successors that end by then. Until
+  that time it stays, and counts together with the newest group.
 - Above twice its max size, a policy loses nothing unless an operator confirms it. Real growth is gradual, so the only
   copy of a shard, or every node, may report too much.
 
@@ -65,10 +66,12 @@ class PolicyUsage:
 
     def find_excess(self) -> list[GroupSize]:
         """Returns the oldest groups, without which the policy fits. The caller must also ask `is_implausible`."""
-        counted = sum(map(self._count, self.groups))
+        kept = sum(group.size.min_bytes for group in self.groups if group.end >= self.kept_from)
+        older = [group for group in self.groups if group.end < self.kept_from]
+        counted = sum(map(self._count, older)) + min(kept, self.max_size / 2)
         excess = []
-        for group in self.groups:
-            if counted <= self.max_size or group.end >= self.kept_from:
+        for group in older:
+            if counted <= self.max_size:
                 break
             excess.append(group)
             counted -= self._count(group)
@@ -112,7 +115,7 @@ def _measure_groups(policy: PolicyView) -> Sequence[GroupSize]:
     measure = partial(policy.snapshot.derive_from_group_sizes, compute=_add_up_smallest_copies)
     ends = {group.id: group.end for group in policy.truncated_groups()}
     groups = (GroupSize(span.id, span.start, ends.get(span.id, span.end), measure(span.id)) for span in policy.spans())
-    return sorted(groups, key=lambda group: (group.end, group.start, group.id))
+    return sorted(groups, key=lambda group: (group.end, -group.start, -group.id))
 
 
 def _add_up_smallest_copies(shards: list[list[int]]) -> SizeTotal:

@@ -268,14 +268,9 @@ class Snapshot:
             )
         return default
 
-    def policies_with_short_groups(self) -> Iterator[PolicyView]:
-        """The policies of all databases that have a `PolicyView.shard_size` or a `PolicyView.max_size`."""
-        policies = (policy for database in self.databases() for policy in database.policies())
-        return (policy for policy in policies if policy.record.has_short_groups)
-
     def policies_with_max_size(self) -> Iterator[PolicyView]:
         """The policies of all databases that have a `PolicyView.max_size`."""
-        return (policy for policy in self.policies_with_short_groups() if policy.max_size)
+        return (policy for database in self.databases() for policy in database.policies() if policy.max_size)
 
     def policies_with_node_selector(self) -> Iterator[PolicyView]:
         """The policies of all databases that have a `PolicyView.node_selector` or a `PolicyView.move_to`."""

@@ -14,11 +14,12 @@ from etcdmeta.model.timeindex import Span
 def list_deleted_successors(policy: PolicyView, group: ShardGroup) -> list[Span]:
     """Returns the times that reads of a live group leave out, by their starts, each with the id of the successor.
 
-    The records of these successors stay as long as the group. A deleted group with a lower id was there before it.
+    The records of these successors stay as long as the group. Ids are not in the order of creation, but revisions are.
+    An import creates the groups in the order of their starts, so it keeps each successor behind its group.
     """
-    cut = group.effective_end
+    cut, end, rows = group.effective_end, group.end, policy.snapshot.tables.groups
     return [
-        Span(max(start, cut), min(end, group.end), group_id)
-        for start, end, group_id in policy.deleted_spans()
-        if group_id > group.id and max(start, cut) < min(end, group.end)
+        Span(start, min(own_end, end), group_id)
+        for start, own_end, group_id in policy.deleted_spans()
+        if cut <= start < end and rows[group_id][2] >= group.create_revision
     ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property
+from itertools import islice
 
 from etcdmeta.errors import InvalidInput, InvalidTime, PointsRefused
 from etcdmeta.model.clocks import limit_by_peer_clocks, peer_clocks
@@ -10,7 +11,7 @@ from etcdmeta.model.group_lengths import MAX_EXTRA_GROUPS, GroupPlanner
 from etcdmeta.model.max_size import find_start_by_size
 from etcdmeta.model.names import format_size
 from etcdmeta.model.snapshot import PolicyView
-from etcdmeta.model.times import MIN_TIME, format_time, to_time
+from etcdmeta.model.times import MAX_TIME, MIN_TIME, format_time, to_time
 
 
 class Timeline(GroupPlanner):
@@ -39,7 +40,7 @@ class Timeline(GroupPlanner):
             return max(self._start_by_age, self._start_by_size)
         if (group := self.policy.group_at(time)) is not None:
             return group.effective_end
-        return (self.policy.find_gap(time) if self._is_too_far(time) else self.choose_range(time)).end
+        return (self.policy.find_gap(time) if self.is_too_far(time) else self.choose_range(time)).end
 
     def needs_group(self, time: int) -> bool:
         """Whether the policy takes a point of this time, but has no group for it yet."""
@@ -59,9 +60,13 @@ class Timeline(GroupPlanner):
         elif not self.keeps(time):
             rule = f"it keeps points for {self.policy.duration.influxql()}"
             remedy = "use a policy that keeps data for longer"
-        elif self._is_too_far(time):
-            rule = f"it has a size, and {MAX_EXTRA_GROUPS} of its shard groups are already over a day ahead"
-            remedy = "give forecasts a policy without a size"
+        elif self.is_too_far(time):
+            return InvalidTime(
+                f"the policy {self.policy.name!r} takes no new shard group as far ahead as {format_time(time)}",
+                value=time,
+                rule=f"it has a size, and {MAX_EXTRA_GROUPS} groups before that time are already over a day ahead",
+                remedy="check the times, delete the groups of wrong ones, or give forecasts a policy without a size",
+            )
         else:
             return None
         return PointsRefused(
@@ -71,11 +76,11 @@ class Timeline(GroupPlanner):
             remedy=f"check the precision of the times, or {remedy}",
         )
 
-    def _is_too_far(self, time: int) -> bool:
-        """Whether the time needs one group too many far ahead. Longer ones would be in the way of the present."""
-        return time >= self.horizon and self._is_full_ahead
+    def is_too_far(self, time: int) -> bool:
+        """Whether the time lies behind too many groups far ahead. Longer ones would be in the way of the present."""
+        return time >= self._horizon and time >= self._farthest
 
     @cached_property
-    def _is_full_ahead(self) -> bool:
-        is_short = self.policy.record.has_short_groups
-        return is_short and len(self.policy.group_ids_ending_after(self.horizon)) >= MAX_EXTRA_GROUPS
+    def _farthest(self) -> int:
+        ahead = self.policy.groups_between(self._horizon, MAX_TIME) if self.policy.record.has_short_groups else ()
+        return next((group.end for group in islice(ahead, MAX_EXTRA_GROUPS - 1, None)), MAX_TIME)

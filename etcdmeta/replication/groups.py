@@ -32,7 +32,7 @@ def divide_by_time(
             continue
         alike = defaultdict[tuple[bool, bool], list[P]](list)
         for point in points:
-            alike[timeline.keeps(point.time), point.time >= timeline.horizon].append(point)
+            alike[timeline.keeps(point.time), timeline.is_too_far(point.time)].append(point)
         for part in alike.values():
             own = route if isinstance(route, Route) else replace(route, at=part[0].time)
             yield timeline.find_refusal(part[0].time) or own, part
@@ -49,14 +49,16 @@ def create_group(store: MetaStore, snapshot: Snapshot, missing: MissingGroup, ti
     _commit_groups(store, [missing], timeout)
 
 
-def create_groups(store: MetaStore, missing: MissingGroup, times: Iterable[int], timeout: Callable[[], float]) -> None:
+def create_groups(
+    store: MetaStore, missing: MissingGroup, times: Iterable[int], now: int, timeout: Callable[[], float]
+) -> None:
     """Creates the groups that these times lack in the policy of ``missing``. Raises the errors of the store.
 
     It plans anew for each commit, because the new groups can change the plan. ``timeout`` is asked before each.
     """
     ordered, index = sorted(times), 0
     while index < len(ordered):
-        timeline = Timeline(store.latest().policy(missing.database, missing.policy), store.internal.clock.now())
+        timeline = Timeline(store.latest().policy(missing.database, missing.policy), now)
         planned: list[MissingGroup] = []
         while index < len(ordered) and len(planned) < GROUPS_PER_COMMIT:
             if timeline.needs_group(time := ordered[index]):

@@ -14,6 +14,7 @@ from etcdmeta.cache.state import FollowerState
 from etcdmeta.commands.base import require_readable_range
 from etcdmeta.errors import InvalidTime, ShardUnavailable, Unavailable, WaitTimedOut
 from etcdmeta.model.capabilities import ReadOrder
+from etcdmeta.model.clocks import find_reported_time
 from etcdmeta.model.doubts import find_report, list_sources, must_pull_first
 from etcdmeta.model.entities import Shard, ShardGroup, ShardOwner
 from etcdmeta.model.restore_doubts import RESTORE_RULE, is_merging, is_settled, require_listed, require_reports
@@ -170,8 +171,16 @@ class ShardFinder:
 
 
 def _with_left_out(snapshot: Snapshot, read: ShardRead) -> ShardRead:
-    successors = list_deleted_successors(snapshot.policy_of(read.group), read.group)
-    return read._replace(left_out=tuple((span.start, span.end) for span in successors))
+    group, policy = read.group, snapshot.policy_of(read.group)
+    cut = group.effective_end
+    left_out = [(span.start, span.end) for span in list_deleted_successors(policy, group)]
+    if policy.duration:  # Metadata of 0.7.0 has no records of the first successors, if they expired days ago.
+        starts = (live.start for live in policy.groups_between(cut, group.end) if live.id != group.id)
+        until = min(
+            find_reported_time(snapshot) - policy.duration, *(start for start in starts if start >= cut), group.end
+        )
+        left_out[:0] = [(cut, until)] if cut < until else []
+    return read._replace(left_out=tuple(left_out))
 
 
 def _without_revision(owner: Destination) -> Destination:

@@ -363,7 +363,7 @@ class Write(Generic[P]):
         if wanted:
             with self._noting_errors(wanted):
                 times = (point.time for part in wanted for point in part.points)
-                create_groups(self._store, next(iter(wanted.values())), times, self._begin_call)
+                create_groups(self._store, next(iter(wanted.values())), times, self._began_at, self._begin_call)
 
     def _check_min_copies(self) -> None:
         """Raises `InvalidInput`. It decides by the cache that has been checked, if the write has checked it."""

@@ -189,14 +189,14 @@ def test_a_large_group_counts_with_half_the_max_size_and_a_warning_names_it():
 
 
 def test_the_newest_group_stays_even_behind_emptied_groups_with_points():
-    cluster = make_cluster(400, 400)
+    cluster = make_cluster(300, 300, 300)
     for days in (1, 2):
         add_group(cluster, cluster.now + days * DAY, 500)
-    cluster.run_all_steps(TruncateShardGroups(at=MONDAY + 2 * DAY, force=True))
+    cluster.run_all_steps(TruncateShardGroups(at=MONDAY + 3 * DAY, force=True))
     cluster.now += 3 * DAY
     assert expire(cluster) == [1]
     (warning,) = warn(cluster)
-    assert "shard group 4 is among the newest" in warning
+    assert "shard group 5 is among the newest" in warning
 
 
 def make_truncated(size, *successors):
@@ -226,17 +226,28 @@ def test_a_truncated_group_goes_by_its_original_end_and_its_successors_by_their_
     assert [is_refused(cluster, MONDAY + DAY + offset) for offset in (-1, 0)] == [True, False]
 
 
-def test_a_truncated_group_stays_until_its_original_end_has_passed():
-    cluster = make_truncated(400)
-    cluster.alter_policy(max_size=0, group_duration=Duration(WEEK))
-    add_group(cluster, MONDAY + HOUR, 400)
+def test_truncated_groups_that_have_not_ended_stay_and_leave_half_the_max_size_to_their_successors():
+    cluster = make_cluster(480, max_size=0)
+    cluster.run(TruncateShardGroups(at=MONDAY + HOUR, force=True))
+    add_group(cluster, MONDAY + HOUR, 480)
     cluster.run(TruncateShardGroups(at=MONDAY + 2 * HOUR, force=True))
-    add_group(cluster, MONDAY + 2 * HOUR, 400)
+    cluster.alter_policy(group_duration=Duration(HOUR))
+    for hour in range(2, 6):
+        cluster.now = MONDAY + hour * HOUR
+        add_group(cluster, cluster.now, 200)
     cluster.alter_policy(max_size=LIMIT)
-    cluster.now = MONDAY + DAY - 1
-    assert expire(cluster, force=True) == []
-    cluster.now += 1
-    assert expire(cluster) == [1]
+    assert expire(cluster) == [3]
+
+
+def test_a_truncated_group_outlasts_the_successor_that_ends_with_it():
+    """It may have points of that successor's time, which would be within the kept range."""
+    cluster = make_truncated(300)
+    cluster.alter_policy(max_size=0, group_duration=Duration(DAY))
+    add_group(cluster, MONDAY + HOUR, 300)
+    cluster.now = MONDAY + DAY
+    add_group(cluster, cluster.now, 500)
+    cluster.alter_policy(max_size=LIMIT)
+    assert expire(cluster) == [2]
 
 
 # --- Changes during a pass

@@ -243,6 +243,12 @@ def test_precreation_decodes_no_group_of_the_past(monkeypatch):
     assert len(decoded) == 1
 
 
+def test_precreation_doubles_the_groups_of_a_new_policy():
+    cluster = make_cluster()
+    cluster.add_group(cluster.now)
+    assert [(end - start) // HOUR for start, end in precreate(cluster, DAY)] == [2, 4, 8, 16]
+
+
 def test_groups_that_are_precreated_for_days_are_all_short():
     cluster = make_cluster(hourly=41 * MIB)
     cluster.add_group(cluster.now)

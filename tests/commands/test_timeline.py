@@ -4,9 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from etcdmeta.commands.group import DeleteShardGroup
+from etcdmeta.commands.base import CommandContext, ReservedIds
+from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
 from etcdmeta.commands.group_maintenance import PruneShardGroups, TruncateShardGroups, UntruncateShardGroups
-from etcdmeta.errors import InvalidInput, PointsRefused, Refused
+from etcdmeta.errors import InvalidInput, InvalidTime, Refused
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, WEEK, Duration
 from etcdmeta.model.entities import Liveness
 from etcdmeta.model.routing import MissingGroup
@@ -15,6 +16,7 @@ from etcdmeta.model.timeline import Timeline
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.records import keys
 from etcdmeta.replication.groups import create_groups, divide_by_time
+from etcdmeta.replication.reads import ShardFinder
 from tests.commands.conftest import MONDAY
 from tests.commands.test_max_size import make_truncated
 from tests.commands.test_shard_size import NOON, SIZE, make_cluster, span
@@ -24,10 +26,9 @@ def write(cluster, times):
     """Creates the groups for these points as a router does. Returns the times that are refused."""
     store = SimpleNamespace(
         latest=lambda: cluster.snapshot,
-        internal=SimpleNamespace(clock=SimpleNamespace(now=lambda: cluster.now)),
         execute_all=lambda commands, timeout: cluster.commit(cluster.prepare(*commands)),
     )
-    create_groups(store, MissingGroup("metrics", "autogen", times[0]), times, lambda: 1)
+    create_groups(store, MissingGroup("metrics", "autogen", times[0]), times, cluster.now, lambda: 1)
     points = [SimpleNamespace(time=time) for time in times]
     routed = cluster.snapshot.route_all("metrics", "", points, series=lambda _: 0)
     parts = list(divide_by_time(Timeline(cluster.snapshot.policy("metrics"), cluster.now), routed))
@@ -79,9 +80,9 @@ def test_far_ahead_the_limit_refuses_only_points_that_need_a_new_group():
     refused = write(cluster, times)
     assert refused == times[cluster.snapshot.policy("metrics").group_count() :]
     assert LIMIT <= len(times) - len(refused) < LIMIT + PER_COMMIT
-    near, far = cluster.now + DAY - 1, cluster.now + DAY + HOUR
-    assert write(cluster, [NOON - DAY, cluster.now, near, far, times[0] + MINUTE]) == [far]
-    with pytest.raises(PointsRefused, match="20 of its shard groups are already over a day ahead"):
+    near, far = cluster.now + DAY + HOUR, times[LIMIT] + 5 * HOUR
+    assert write(cluster, [NOON - DAY, cluster.now, near, far, times[LIMIT - 1] + MINUTE]) == [far]
+    with pytest.raises(InvalidTime, match="20 groups before that time are already over a day ahead"):
         raise Timeline(cluster.snapshot.policy("metrics"), cluster.now).find_refusal(far)
     cluster.alter_policy(shard_size=0)
     assert write(cluster, [far, refused[0]]) == []
@@ -138,3 +139,25 @@ def test_a_group_that_was_deleted_before_the_truncated_one_was_created_hides_not
     assert list_hidden(cluster, group.id) == []
     assert prune(cluster.copy()) == [1]
     assert cluster.run(UntruncateShardGroups(group_ids=(group.id,))).changed
+
+
+def test_a_successor_is_known_although_its_id_is_lower():
+    """A store that has met a conflict reserves blocks of ids, and uses them later."""
+    cluster = make_cluster(shard_size=0)
+    for at, group_id in ((MONDAY, 9), (NOON, 5)):
+        context = CommandContext(cluster.snapshot, NOON, ReservedIds({"group": [group_id], "shard": [group_id]}))
+        assert cluster.commit(CreateShardGroup(database="metrics", at=at).prepare(context))
+        cluster.run(TruncateShardGroups(at=NOON, force=True, as_of=None if at == MONDAY else 0))
+    cluster.run(DeleteShardGroup(group_id=5))
+    assert list_hidden(cluster, 9) == [(NOON, MONDAY + WEEK, 5)]
+
+
+@pytest.mark.parametrize(("hours", "first_shown"), [(0, 1), (2, 2), (9, 3)])
+def test_reads_leave_out_the_expired_times_of_a_successor_whose_record_is_gone(hours, first_shown, monkeypatch):
+    """Release 0.7.0 has removed these records."""
+    cluster = make_truncated(1)
+    cluster.add_group(MONDAY + 3 * HOUR)
+    cluster.alter_policy(duration=Duration(DAY))
+    monkeypatch.setattr("etcdmeta.replication.reads.find_reported_time", lambda _: MONDAY + DAY + hours * HOUR)
+    read, _ = ShardFinder(None).find(cluster.snapshot, "metrics", "", MONDAY, MONDAY + DAY)
+    assert read.ranges(MONDAY + HOUR, MONDAY + DAY) == [(MONDAY + first_shown * HOUR, MONDAY + DAY)]

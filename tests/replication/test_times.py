@@ -1,10 +1,11 @@
 """Which times a router takes, and which groups it creates for them in a policy with a size."""
 
 import time
+from itertools import chain, repeat
 
 import pytest
 
-from etcdmeta.errors import PointsRefused
+from etcdmeta.errors import InvalidTime, PointsRefused
 from etcdmeta.model.durations import DAY, HOUR, MINUTE
 from tests.replication.database import TIMEOUT, Point, one_way
 from tests.replication.test_cost_of_a_write import refused
@@ -45,6 +46,14 @@ def test_a_point_is_judged_by_its_time_and_not_by_its_group(db):
 
 
 @pytest.mark.parametrize("db", ["threads"], indirect=True)
+def test_a_point_that_expires_during_its_write_gets_its_group(db, monkeypatch):
+    now = create(db, duration="1d")
+    times = chain([now], repeat(now + MINUTE))
+    monkeypatch.setattr(db.store.internal.clock, "now", lambda: next(times))
+    write(db, [now - DAY])
+
+
+@pytest.mark.parametrize("db", ["threads"], indirect=True)
 def test_a_backfill_gets_days_and_its_present_an_hour(db, monkeypatch):
     now = create(db, shard_size="1MiB")
     monkeypatch.setattr(db.store.internal.clock, "now", lambda: now)  # The hour must not end meanwhile.
@@ -68,9 +77,11 @@ def test_one_write_of_years_gets_whole_slots_after_500_groups(db):
 def test_only_the_points_that_need_too_many_groups_far_ahead_are_refused(db, monkeypatch):
     monkeypatch.setattr("etcdmeta.model.timeline.MAX_EXTRA_GROUPS", 3)
     now = create(db, max_size="1GiB")
-    write(db, [now + days * DAY for days in (2, 3, 40)])
-    points = [Point(at, "m") for at in (now + 30 * HOUR, now, now + 5 * HOUR, now + 3 * DAY, now + 50 * DAY)]
+    write(db, [now + days * DAY for days in (2, 3, 4)])
+    write(db, [now + 30 * HOUR])
+    points = [Point(at, "m") for at in (now + 84 * HOUR, now, now + 5 * HOUR, now + 4 * DAY, now + 50 * DAY)]
     error = refused(db.router, "metrics", points)
     assert (sorted(error.points), error.is_retryable) == ([points[0], points[4]], False)
+    assert type(error.__cause__) is InvalidTime, "a restore must not take them for expired"
     assert "give forecasts a policy without a size" in error.remedy
     assert list_lengths(db)[-3:] == [HOUR] * 3

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from etcdmeta import errors
-from etcdmeta.commands.group import CreateShardGroup, DeleteShardGroup
+from etcdmeta.commands.group import CreateShardGroup
 from etcdmeta.commands.group_maintenance import MAX_UNTRUNCATED_PER_STEP, UntruncateShardGroups
 from etcdmeta.records import keys
 from etcdmeta.store import MetaStore
@@ -53,9 +53,6 @@ def test_untruncation_names_the_group_in_its_way(local: World) -> None:
         store.execute(UntruncateShardGroups(database="metrics"))
     assert caught.value.value == later.id
     assert store.snapshot().group(group_id).truncated_at is not None
-    store.execute(DeleteShardGroup(group_id=later.id))
-    assert store.execute(UntruncateShardGroups(database="metrics", policy="autogen")).changed
-    assert store.snapshot().group(group_id).truncated_at is None
 
 
 def test_untruncation_conflicts_with_a_concurrent_new_group(local: World) -> None:
