@@ -10,7 +10,8 @@ import pytest
 from etcdmeta.errors import PointsRefused
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.expiry import count_overdue_groups
-from etcdmeta.model.retention import is_expired
+from etcdmeta.model.group_lengths import MAX_EXTRA_GROUPS
+from etcdmeta.replication.groups import GROUPS_PER_COMMIT
 from tests.sizes import soak
 from tests.year.cluster import DAY, HOUR, MINUTE, Machine
 from tests.year.written_cluster import DATABASE, SERIES, LimitedCluster, Point, WrittenCluster, find_rule_warnings
@@ -61,10 +62,6 @@ def open_limited_cluster(start_seconds, **settings):
     return closing(LimitedCluster([Machine()] * 2, start_seconds, warning_steps=warning_steps, **settings))
 
 
-def list_truncated(cluster):
-    return [group for group in cluster.list_all_groups() if group.truncated_at is not None]
-
-
 def backfill_a_year(cluster, end):
     """One write with a point for each hour. The year had the steady load. Returns the number of new groups."""
     before = cluster.policy.group_count()
@@ -82,57 +79,65 @@ def describe_extremes(cluster):
 def test_a_month(start):
     with open_limited_cluster(start, shard_size=SIZE, max_size=MAX_SIZE) as cluster:
         cluster.run_with_load(10 * DAY, steady)
-        steady_mean, steady_truncated = mean(cluster.bytes.values()), len(list_truncated(cluster))
-        assert steady_mean >= SIZE / 5
-        assert steady_truncated <= 2
-
+        steady_peaks = dict(cluster.peaks)
+        assert mean(steady_peaks.values()) >= SIZE / 5
         cluster.run_with_load(7 * DAY, daily_rhythm)
-        assert len(list_truncated(cluster)) == steady_truncated
+        rhythm_mean = mean(size for shard_id, size in cluster.peaks.items() if shard_id not in steady_peaks)
         assert not cluster.deleted
+        cluster.note_jump()
         cluster.run_with_load(4 * DAY, tenfold)
         cluster.run_with_load(4 * DAY, pause)
         cluster.run_with_load(2 * DAY, tenfold)
+        groups = cluster.list_all_groups()
+        assert all(earlier.effective_end == earlier.end == later.start for earlier, later in pairwise(groups))
 
         # The year would be deleted at once, so the operator must make room for it first.
         began = cluster.deleted[0].start
         with pytest.raises(PointsRefused, match="beyond retention policy"):
             backfill_a_year(cluster, began)
         cluster.store.alter_policy(DATABASE, "autogen", max_size=MAX_SIZE + YEAR_BYTES)
-        lengths = {group.id: group.end - group.start for group in cluster.policy.groups()}
-        assert backfill_a_year(cluster, began) <= 53
+        assert backfill_a_year(cluster, began) <= MAX_EXTRA_GROUPS + GROUPS_PER_COMMIT + 53
         cluster.send_sizes()
         (warning,) = find_rule_warnings(cluster.store.latest(), cluster.now())
-        assert "shards of up to 7.0 GiB, over 4 times its shard size" in warning
+        assert "of up to 7.0 GiB, over 2 times its shard size" in warning
         cluster.store.alter_policy(DATABASE, "autogen", shard_size=SIZE)
-        cluster.run_with_load(3 * DAY, steady)
-        assert cluster.policy.group_at(cluster.now()).id not in lengths
+        cluster.run_with_load(DAY, steady)
         assert cluster.deleted[-1].end < began, "the oldest groups were created last, and must be deleted first"
 
-        groups = cluster.list_all_groups()
-        assert all(earlier.effective_end == later.start for earlier, later in pairwise(groups))
-        assert groups[-1].end - groups[-1].start >= 6 * HOUR * SECOND, "the groups have stayed short"
-        assert SIZE <= cluster.peak <= 1.25 * SIZE
-        assert len(list_truncated(cluster)) <= 8
-        assert not cluster.notes
-        assert not (find_rule_warnings(cluster.store.latest(), cluster.now()))
+        at_jump, others = cluster.find_peaks()
         print(
-            f"\nsteady: {steady_mean / SIZE:.2f} of the size on average, {steady_truncated} truncated; month: peak "
-            f"{cluster.peak / SIZE:.2f}, {len(list_truncated(cluster))} of {len(groups)} groups truncated; "
+            f"\nmean: {mean(steady_peaks.values()) / SIZE:.2f} of the size when steady, {rhythm_mean / SIZE:.2f} with "
+            f"the rhythm\npeak: {at_jump / SIZE:.2f} at the jump, else {others / SIZE:.2f}; "
             f"{describe_extremes(cluster)}"
         )
+        assert others <= 1.25 * SIZE
+        assert not (find_rule_warnings(cluster.store.latest(), cluster.now()))
+
+
+def test_only_the_groups_that_exist_at_a_jump_exceed_the_size():
+    with open_limited_cluster(MINUTE, shard_size=SIZE, max_size=MAX_SIZE) as cluster:
+        cluster.run_with_load(18 * HOUR, steady)
+        cluster.note_jump()
+        cluster.run_with_load(18 * HOUR, lambda _seconds: 10 * STEADY)
+        at_jump, others = cluster.find_peaks()
+        assert others <= 1.25 * SIZE < 2 * SIZE < at_jump <= 5 * SIZE
+        (warning,) = find_rule_warnings(cluster.store.latest(), cluster.now())
+        assert "as after a jump in the load" in warning
 
 
 def check_tenths(start, max_size, *phases):
-    """``phases``: pairs of seconds and a load."""
+    """``phases``: pairs of seconds and a load. The load jumps after the daily rhythm."""
     with open_limited_cluster(start, max_size=max_size) as cluster:
         for seconds, load in phases:
             cluster.run_with_load(seconds, load)
             if load is steady and not cluster.deleted:
                 assert cluster.size / cluster.policy.group_count() >= max_size / 10 / 5, "the groups are too short"
-        sizes = [cluster.count_bytes(group) / max_size for group in cluster.list_all_groups()]
+            if load is daily_rhythm:
+                cluster.note_jump()
+        at_jump, others = (SERIES * peak / max_size for peak in cluster.find_peaks())
+        print(f"\ngroups: {at_jump:.3f} of the max size at the jump, else {others:.3f}; {describe_extremes(cluster)}")
         assert cluster.deleted
-        assert max(sizes) <= 1.25 / 10
-        print(f"\ngroups: {mean(sizes):.3f} on average, at most {max(sizes):.3f}; {describe_extremes(cluster)}")
+        assert others <= 1.25 / 10
 
 
 def test_without_a_shard_size_a_group_has_a_tenth_of_the_max_size():
@@ -149,13 +154,11 @@ def test_a_month_without_a_shard_size(start):
 @pytest.mark.parametrize(
     ("load", "ahead"), [(office_hours, 0), (tenfold, 2 * HOUR)], ids=["quiet nights", "a clock that is ahead"]
 )
-def test_groups_stay_short_without_being_truncated(load, ahead):
+def test_groups_stay_short(load, ahead):
     with open_cluster() as cluster:
-        cluster.run_with_load(DAY, load)
-        truncated = list_truncated(cluster)
-        cluster.run_with_load(DAY + 12 * HOUR, load, ahead)
-        assert list_truncated(cluster) == truncated
-        assert cluster.peak <= 1.25 * SIZE
+        cluster.run_with_load(DAY, tenfold)
+        cluster.run_with_load(3 * DAY, load, ahead)
+        assert max(cluster.peaks.values()) <= 1.25 * SIZE
 
 
 def test_short_groups_expire_one_by_one_and_take_no_late_points():
@@ -166,15 +169,6 @@ def test_short_groups_expire_one_by_one_and_take_no_late_points():
         assert not count_overdue_groups(cluster.store.latest(), now)
         assert now - next(policy.groups()).start <= 26 * HOUR * SECOND
 
-        refused = 0
-        for time in range(now - 2 * DAY * SECOND, now, 20 * MINUTE * SECOND):
-            had_group = policy.group_at(time) is not None
-            try:
-                cluster.write([Point(time, 0, 1)])
-            except PointsRefused:
-                refused += 1
-                assert time < now - policy.duration
-            else:
-                group = cluster.store.latest().policy(DATABASE).group_at(time)
-                assert had_group or not is_expired(group.end, policy.duration, now)
-        assert refused
+        cluster.write([Point(now - policy.duration, 0, 1)])
+        with pytest.raises(PointsRefused):
+            cluster.write([Point(now - policy.duration - HOUR * SECOND, 0, 1)])

@@ -8,10 +8,13 @@ from typing import NamedTuple
 from etcdmeta.agent.config import SERVICE_CLASSES
 from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.copies.times import DEFAULT_TIMES
+from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.routing import MissingGroup
+from etcdmeta.model.shard_growth import list_oversized
 from etcdmeta.model.size_record import page_of
-from etcdmeta.replication.groups import check_group_is_allowed, create_groups
+from etcdmeta.model.timeline import Timeline
+from etcdmeta.replication.groups import create_groups, divide_by_time
 from etcdmeta.report.trouble_kinds import TroubleKind
 from etcdmeta.report.troubles import find_policy_troubles
 from tests.year.cluster import MINUTE, TIMEOUT, SimulatedCluster
@@ -38,7 +41,8 @@ class Point(NamedTuple):
 class WrittenCluster(SimulatedCluster):
     """Has one database with two replicas, and a shard for each series.
 
-    ``bytes``: by shard id. ``peak``: the most bytes that a shard has had while it took the points of the present.
+    ``bytes``: by shard id. ``peaks``: those that each shard had when it last took points of the present.
+    ``at_jump``: the ids of the shards that existed at `note_jump`.
     ``deleted``: the groups that retention has deleted, in that order. Their records may be gone.
     """
 
@@ -48,7 +52,7 @@ class WrittenCluster(SimulatedCluster):
         self.report()
         self._work()
         self.store.create_database(DATABASE, replicas=2, shards_per_group=SERIES, **settings)
-        self.bytes, self.peak = Counter(), 0
+        self.bytes, self.peaks, self.at_jump = Counter(), {}, set()
         self.deleted = []
         self._copy_sizes = {node: {} for node in self.up}
         self._changed_pages = {node: set() for node in self.up}
@@ -63,6 +67,16 @@ class WrittenCluster(SimulatedCluster):
 
     def count_bytes(self, group):
         return sum(self.bytes[shard.id] for shard in group.shards)
+
+    def note_jump(self):
+        """The load is about to jump. The groups that take the present or wait for it were planned for the old one."""
+        groups = (group for group in self.policy.groups() if group.end > self.now())
+        self.at_jump.update(shard.id for group in groups for shard in group.shards)
+
+    def find_peaks(self):
+        """Returns the most bytes of a shard of the present: of those `at_jump`, and of all others."""
+        others = (size for shard_id, size in self.peaks.items() if shard_id not in self.at_jump)
+        return max((self.peaks.get(shard_id, 0) for shard_id in self.at_jump), default=0), max(others)
 
     def run_with_load(self, seconds, load, ahead=0):
         """``load(seconds)``: the bytes a second of each series. ``ahead``: the seconds by which one host's clock is."""
@@ -94,19 +108,21 @@ class WrittenCluster(SimulatedCluster):
         while points:
             snapshot = self.store.latest()
             routed = snapshot.route_all(DATABASE, "", points, series=attrgetter("series"))
-            missing = {route: part for route, part in routed if isinstance(route, MissingGroup)}
-            for route, part in routed:
+            points = []
+            for route, part in divide_by_time(Timeline(snapshot.policy(DATABASE), self.now()), routed):
+                if isinstance(route, InvalidInput):
+                    raise route
                 if isinstance(route, MissingGroup):
-                    check_group_is_allowed(snapshot, route, self.now())
+                    missing, points = route, points + part
                 else:
                     self._store_bytes(route.shard, sum(point.bytes for point in part))
                     shard_ids.add(route.shard.id)
-            create_groups(self.store, list(missing), lambda: TIMEOUT)
-            points = [point for part in missing.values() for point in part]
+            if points:
+                create_groups(self.store, missing, (point.time for point in points), lambda: TIMEOUT)
         return shard_ids
 
     def _write_present(self, points):
-        self.peak = max([self.peak, *(self.bytes[shard_id] for shard_id in self.write(points))])
+        self.peaks.update({shard_id: self.bytes[shard_id] for shard_id in self.write(points)})
 
     def _run_services(self):
         before = self.policy.group_ids()
@@ -173,7 +189,7 @@ class LimitedCluster(WrittenCluster):
     def _note_deletion(self, group):
         super()._note_deletion(group)
         self.size -= self.count_bytes(group)
-        is_oldest = all(group.effective_end <= span.start for span in self.policy.spans())
+        is_oldest = all(group.end <= span.start for span in self.policy.spans())
         assert is_oldest, f"group {group.id} was deleted before an older one"
 
     def _run_services(self):
@@ -183,7 +199,9 @@ class LimitedCluster(WrittenCluster):
         assert self.size <= limit + sum(self._recent_bytes), f"the policy has {self.size / limit:.3f} of its max size"
         if self._steps % self._warning_steps == 0:
             warnings = find_rule_warnings(self.store.latest(), self.now())
-            assert not warnings, warnings
+            oversized = list_oversized(self.policy).keys()
+            assert oversized <= self.at_jump
+            assert ["times its shard size" in warning for warning in warnings] == [True] * bool(oversized), warnings
 
         super()._run_services()
 
