@@ -118,7 +118,7 @@ class WrittenCluster(SimulatedCluster):
                     self._store_bytes(route.shard, sum(point.bytes for point in part))
                     shard_ids.add(route.shard.id)
             if points:
-                create_groups(self.store, missing, (point.time for point in points), lambda: TIMEOUT)
+                create_groups(self.store, missing, (point.time for point in points), self.now(), lambda: TIMEOUT)
         return shard_ids
 
     def _write_present(self, points):
