@@ -69,12 +69,12 @@ def measure_surge(policy: PolicyView, now: int, least_length: int) -> float:
     """Returns the growth that the latest group may have reached by now. An unknown size counts as 0.
 
     Its average hides a load that has jumped just before its end. So whatever it has beyond the growth of the group
-    before it counts as written within ``least_length``.
+    before it counts as written within ``least_length``, or in a long group, where chance adds more, within a 24th.
     """
     measured = (_measure_group(policy, span, now) or (0, 1) for span in policy.spans_until(now))
     (size, elapsed), (size_before, length_before) = next(measured, (0, 1)), next(measured, (0, 1))
     usual = size_before / length_before
-    return usual + max(0, size - usual * elapsed) / least_length
+    return usual + max(0, size - usual * elapsed) / max(least_length, elapsed / 24)
 
 
 def _measure_group(policy: PolicyView, span: Span, now: int) -> tuple[int, int] | None:

@@ -126,6 +126,11 @@ def test_a_jump_just_before_the_end_of_a_group_shortens_the_next(minutes, hours)
     assert (before, after) == ([24, 24], hours)
 
 
+def test_a_week_with_a_tenth_more_is_no_jump():
+    cluster = make_cluster(hourly=MIB // 2, now=MONDAY)
+    assert follow(cluster, MONDAY + WEEK + 1, lambda _time: MIB // 2 * 11 // 10) == [168, 168]
+
+
 def test_a_quiet_weekend_does_not_lengthen_the_groups_of_monday_but_a_quiet_week_does():
     cluster = make_cluster(hourly=80 * MIB, now=MONDAY)
     friday_night = MONDAY + 5 * DAY
