@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Final
 
@@ -13,7 +12,7 @@ from etcdmeta.commands.drops import claim_policy_name, record_drop
 from etcdmeta.commands.max_size_notices import describe_max_size
 from etcdmeta.commands.node import all_nodes_have_rows
 from etcdmeta.commands.node_selector_notices import describe_node_selector
-from etcdmeta.commands.shard_size_notices import _count_new_shards, describe_accepted_shards, describe_shard_size
+from etcdmeta.commands.shard_size_notices import count_new_shards, describe_accepted_shards, describe_shard_size
 from etcdmeta.commands.tiering_notices import describe_tiering
 from etcdmeta.errors import InvalidInput, PolicyExists, ReplicationFactorTooLow
 from etcdmeta.model.auto_replicas import DEFAULT_REPLICAS, count_auto_replicas, describe_auto_replicas
@@ -182,7 +181,7 @@ class AlterPolicy(Command):
     ``mod(db/D/info)``.
     Writes: ``rp/P/info``; for a new name it deletes ``name/E1`` and writes ``name/E2``; for a new default
     ``db/D/info``.
-    Result: ``database_id``, ``policy_id``. A notice says if longer groups delay new durations or lower sizes.
+    Result: ``database_id``, ``policy_id``. A notice says if longer groups delay new durations or sizes.
     Others say how many shards a shard size leads to, why it or the max size cannot be kept, and that the max size still
     applies with a longer duration. Those of a node selector also say how much is misplaced, and those of a move by
     age how many bytes will move, and whether they fit. For that of a new default, see `SetDefaultPolicy`.
@@ -316,13 +315,8 @@ def _describe_effects(context: CommandContext, policy: PolicyView, update: Mappi
     snapshot, database = context.snapshot, policy.database.name
     altered = policy.record.model_copy(update=update)
     notices = describe_accepted_shards(policy) if update else []
-    old, now = policy.record, context.now
-    is_smaller = any(0 < update.get(size, 0) < (getattr(old, size) or math.inf) for size in ("shard_size", "max_size"))
-    if is_smaller and (growth := find_growth(policy, now)):
-        length = choose_length(altered, growth, _count_new_shards(snapshot, altered, now))
-        notices += _describe_long_groups(policy, altered, Duration(length), now)
-    elif "duration" in update or "group_duration" in update:
-        notices += _describe_long_groups(policy, altered, altered.group_duration, now)
+    if update.keys() & {"duration", "group_duration", "shard_size", "max_size"}:
+        notices += _describe_long_groups(policy, altered, context.now)
     if update.keys() - {"name", "max_size"}:  # Each of the other settings can change the number of shards.
         notices += describe_shard_size(snapshot, database, altered, policy, context.now)
     notices += describe_max_size(snapshot, database, altered, policy, context.now)
@@ -332,8 +326,10 @@ def _describe_effects(context: CommandContext, policy: PolicyView, update: Mappi
     return notices
 
 
-def _describe_long_groups(policy: PolicyView, altered: RetentionPolicy, length: Duration, now: int) -> list[str]:
-    """Returns notices about the groups that will take new points for longer than a new group of ``length`` would."""
+def _describe_long_groups(policy: PolicyView, altered: RetentionPolicy, now: int) -> list[str]:
+    """Returns notices about the groups that will take new points for longer than a new group would."""
+    shard_count = count_new_shards(policy.snapshot, altered, now) if altered.shard_size else 1
+    length = Duration(choose_length(altered, find_growth(policy, now), shard_count))
     groups = [
         each for each in policy.groups_between(now, MAX_TIME) if each.effective_end - max(each.start, now) > length
     ]

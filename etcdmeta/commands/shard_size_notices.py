@@ -39,7 +39,7 @@ def describe_shard_size(
         return []
     name = format_policy(database, settings.name)
     growth = None if existing is None else find_growth(existing, now)
-    notices = [_describe_forecast(name, settings, growth, _count_new_shards(snapshot, settings, now))]
+    notices = [_describe_forecast(name, settings, growth, count_new_shards(snapshot, settings, now))]
     if existing is not None:
         notices += _find_obstacles(existing, settings, growth, now)
     return notices
@@ -64,7 +64,7 @@ def describe_accepted_shards(policy: PolicyView) -> list[str]:
 # --- How many shards there will be
 
 
-def _count_new_shards(snapshot: Snapshot, settings: RetentionPolicy, now: int) -> int:
+def count_new_shards(snapshot: Snapshot, settings: RetentionPolicy, now: int) -> int:
     if settings.shards_per_group or not any(node.takes_shards for node in snapshot.nodes()):
         return settings.shards_per_group or 1
     unmatched = NodePreferences(snapshot.nodes()).find_unmatched(settings)
@@ -132,7 +132,7 @@ def _find_obstacles(policy: PolicyView, settings: RetentionPolicy, growth: float
     shortest_group = growth * group_lengths.LEAST_LENGTH
     if shortest_group <= settings.shard_size:  # This spares most policies the placement of a group.
         return
-    shard_count = _count_new_shards(policy.snapshot, settings, now)
+    shard_count = count_new_shards(policy.snapshot, settings, now)
     if shortest_group / shard_count > settings.shard_size:
         yield _describe_fast_growth(name, settings, shortest_group, shard_count)
 

@@ -46,11 +46,6 @@ class CreateSubscription(Command):
     mode: SubscriptionMode
     destinations: tuple[str, ...] = Field(repr=False)
 
-    @property
-    def has_token(self) -> bool:
-        """Whether a destination has a secret, before its host or in its query."""
-        return any(mask_destination(url) != url for url in self.destinations)
-
     def public_fields(self) -> dict[str, Any]:
         return super().public_fields() | {"destinations": [mask_destination(url) for url in self.destinations]}
 

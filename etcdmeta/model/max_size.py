@@ -113,8 +113,7 @@ def measure_usage(policy: PolicyView, now: int, max_size: int = 0) -> PolicyUsag
 
 def _measure_groups(policy: PolicyView) -> Sequence[GroupSize]:
     measure = partial(policy.snapshot.derive_from_group_sizes, compute=_add_up_smallest_copies)
-    ends = {group.id: group.end for group in policy.truncated_groups()}
-    groups = (GroupSize(span.id, span.start, ends.get(span.id, span.end), measure(span.id)) for span in policy.spans())
+    groups = (GroupSize(span.id, span.start, span.end, measure(span.id)) for span in policy.spans(original=True))
     return sorted(groups, key=lambda group: (group.end, -group.start, -group.id))
 
 

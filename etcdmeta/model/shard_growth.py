@@ -22,27 +22,11 @@ _REPORT_PATIENCE: Final = 15 * MINUTE
 """Three periods of the reports of sizes, in a small cluster."""
 
 
-class LargestShard(NamedTuple):
-    """The largest shard of a group that has ``shard_count`` shards. ``size`` is in bytes."""
-
-    size: int
-    shard_count: int
-
-
 class UnmeasuredShard(NamedTuple):
     """A shard of unknown size. ``since``: when its group has begun, and all these owners have begun to serve."""
 
     since: int
     node_ids: tuple[int, ...]
-
-
-def find_largest_shard(snapshot: Snapshot, group_id: int) -> LargestShard | None:
-    """Returns the shard with the greatest `Snapshot.shard_size`, or None if all are unknown. It builds no models."""
-    return snapshot.derive_from_group_sizes(group_id, _find_largest)
-
-
-def _find_largest(shards: list[list[int]]) -> LargestShard | None:
-    return LargestShard(max(chain(*shards)), len(shards)) if any(shards) else None
 
 
 def list_recent_groups(policy: PolicyView, now: int) -> Iterator[Span]:
@@ -79,8 +63,12 @@ def measure_surge(policy: PolicyView, now: int, least_length: int) -> float:
 
 def _measure_group(policy: PolicyView, span: Span, now: int) -> tuple[int, int] | None:
     """Returns the bytes with which a group counts, and for how long it has taken points. None if they are unknown."""
-    largest = find_largest_shard(policy.snapshot, span.id)
-    return largest and (largest.size * largest.shard_count, min(span.end, now) - span.start)
+    size = policy.snapshot.derive_from_group_sizes(span.id, _count_largest_copy_for_all)
+    return None if size is None else (size, min(span.end, now) - span.start)
+
+
+def _count_largest_copy_for_all(shards: list[list[int]]) -> int | None:
+    return max(chain(*shards)) * len(shards) if any(shards) else None
 
 
 def list_oversized(policy: PolicyView) -> Mapping[int, int]:

@@ -631,10 +631,6 @@ class Snapshot:
         """Whether the node reports that its storage hangs."""
         return self.storage_problem(node_id, StorageProblemKind.HANGS) is not None
 
-    def is_storage_unusable(self, node_id: int) -> bool:
-        """Whether the node's storage hangs or its disk is missing. For decisions, ask `capabilities` instead."""
-        return any(problem.prevents_reads for problem in self.storage_problems(node_id))
-
     def all_storage_problems(self) -> dict[int, tuple[StorageProblem, ...]]:
         """The `storage_problems` of each node that has any, ordered by node id."""
         return {node.id: found for node in self.nodes() if (found := self.storage_problems(node.id))}
@@ -1212,11 +1208,12 @@ class PolicyView:
         """The id of the group that `group_at` returns. This is faster, because nothing is decoded."""
         return self._table.serving.find(time)
 
-    def spans(self) -> list[Span]:
-        """The start, the effective end and the id of each live group, in no order. Nothing is decoded."""
+    def spans(self, *, original: bool = False) -> list[Span]:
+        """The start, the effective or ``original`` end, and the id of each live group, in no order. It decodes none."""
         # A group that was truncated at its start accepts no points, but may still have some.
         by_id = {group_id: Span(start, start, group_id) for start, _, group_id in self._table.truncated}
-        by_id |= {group_id: Span(start, end, group_id) for start, end, group_id in self._table.serving}
+        for entries in (self._table.serving, self._table.truncated if original else ()):
+            by_id |= {group_id: Span(start, end, group_id) for start, end, group_id in entries}
         return list(by_id.values())
 
     def spans_until(self, time: int) -> Iterator[Span]:

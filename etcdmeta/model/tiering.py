@@ -78,15 +78,9 @@ def find_groups_expiring_soon(policy: PolicyView, now: int, settings: RetentionP
     ``settings`` replace those of the policy.
     """
     settings = settings or policy.record
-    return _find_expiring_by_age(policy, settings, now) | _find_expiring_by_size(policy, settings, now)
-
-
-def _find_expiring_by_age(policy: PolicyView, settings: RetentionPolicy, now: int) -> set[int]:
     soon = now + find_least_stay(settings)
-    # Retention goes by the original end of a truncated group, which only its record has.
-    candidates = (span.id for span in policy.spans() if is_expired(span.end, settings.duration, soon))
-    groups = map(policy.snapshot.part_of_group, candidates)
-    return {group.id for group in groups if is_expired(group.end, settings.duration, soon)}
+    by_age = {span.id for span in policy.spans(original=True) if is_expired(span.end, settings.duration, soon)}
+    return by_age | _find_expiring_by_size(policy, settings, now)
 
 
 def _find_expiring_by_size(policy: PolicyView, settings: RetentionPolicy, now: int) -> set[int]:

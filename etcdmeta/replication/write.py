@@ -354,23 +354,15 @@ class Write(Generic[P]):
             part.checked.update(routes)
 
     def _create_groups(self) -> None:
-        wanted: dict[Part[P], MissingGroup] = {}
-        for part in self._open_parts():
-            if isinstance(part.route, MissingGroup) and not self._may_be_misrouted(part):
-                with self._noting_errors([part]):
-                    self._check_min_copies()
-                    wanted[part] = part.route
-        if wanted:
-            with self._noting_errors(wanted):
-                times = (point.time for part in wanted for point in part.points)
-                create_groups(self._store, next(iter(wanted.values())), times, self._began_at, self._begin_call)
-
-    def _check_min_copies(self) -> None:
-        """Raises `InvalidInput`. It decides by the cache that has been checked, if the write has checked it."""
-        snapshot = self._store.latest() if self._has_read_consistent else self._snapshot
-        replicas = find_max_replicas(snapshot.policy(self._database, self._policy))
-        if self._min_copies is not None and self._min_copies > replicas:
-            raise _too_many_copies(self._min_copies, replicas)
+        gaps = {part: part.route for part in self._open_parts() if isinstance(part.route, MissingGroup)}
+        if not gaps or self._may_be_misrouted(first := next(iter(gaps))):
+            return
+        with self._noting_errors(gaps):
+            replicas = find_max_replicas(self._store.latest().policy(self._database, self._policy))
+            if self._min_copies is not None and self._min_copies > replicas:
+                raise _too_many_copies(self._min_copies, replicas)
+            times = (point.time for part in gaps for point in part.points)
+            create_groups(self._store, gaps[first], times, self._began_at, self._begin_call)
 
     def _pause_if_unchanged(self, snapshot: Snapshot) -> None:
         parts = self._open_parts()

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from functools import cache
+from itertools import chain
 from typing import NamedTuple
 
 from etcdmeta.commands.group import choose_new_owners
 from etcdmeta.commands.node import all_nodes_have_rows
 from etcdmeta.model.names import format_policy, name_nodes, pluralize
 from etcdmeta.model.node_preferences import NodePreferences, Unmatched, count_owners_by_pool
-from etcdmeta.model.shard_growth import find_largest_shard
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import Advice, find_target_nodes
@@ -54,8 +54,7 @@ def find_idle_nodes(snapshot: Snapshot, now: int, least_size: int = LEAST_SHARD_
         unmatched = preferences.find_unmatched(policy.record)
         current = snapshot.decoder.count_owners([stored]).keys() - unmatched
         idle = targets - unmatched - current
-        largest = find_largest_shard(snapshot, group_id) if idle else None
-        if not idle or (largest.size if largest else 0) < least_size:
+        if not idle or snapshot.derive_from_group_sizes(group_id, _find_largest_copy) < least_size:
             return None
         if len(place(policy.replicas, policy.shards_per_group, unmatched, with_load=False)) <= len(current):
             return None  # Only the loads could add a node: a light one, which by design gets a shard in some groups.
@@ -72,6 +71,10 @@ def find_idle_nodes(snapshot: Snapshot, now: int, least_size: int = LEAST_SHARD_
     policies = (policy for database in snapshot.databases() for policy in database.policies())
     found = (check(policy, group_id) for policy in policies if (group_id := policy.group_id_at(now)) is not None)
     return list(filter(None, found))
+
+
+def _find_largest_copy(shards: list[list[int]]) -> int:
+    return max(chain(*shards), default=0)
 
 
 def _may_truncate(snapshot: Snapshot) -> bool:

@@ -203,7 +203,7 @@ def test_a_move_keeps_the_old_owner_while_the_new_one_lacks_its_disk(cluster):
     new = ReferenceNode(cluster)
     # Only the report: the copy must finish, as if the disk had gone directly afterwards.
     new.database.report_storage_problem(StorageProblemKind.MISSING, "unmounted")
-    cluster.wait_for(lambda now: now.is_storage_unusable(new.id))
+    cluster.wait_for(lambda now: any(problem.prevents_reads for problem in now.storage_problems(new.id)))
 
     drain = cluster.background.submit(cluster.run, f"node drain {old.id} --yes")
     wait_until(lambda: drain.done() or "cannot use its storage" in shard.explain(), shard.explain)

@@ -7,7 +7,6 @@ import time
 import pytest
 
 from etcdmeta.model.entities import ClusterRecord, DiskUsage, Liveness, StorageProblem
-from etcdmeta.model.shard_growth import LargestShard
 from etcdmeta.records import keys
 from etcdmeta.report.idle_nodes import LEAST_SHARD_SIZE, find_idle_nodes
 from tests.report.snapshots import DAY, NOW, WEEK, ClusterBuilder, owner
@@ -33,8 +32,7 @@ def test_the_screens_name_a_command_that_spreads_the_writes(etcd_cluster, etcd_p
         for screen in ("health", "check", "shard status", "node list"):
             assert "truncate" not in rig.do(screen), "two points are no load"
 
-        large = LargestShard(size=LEAST_SHARD_SIZE, shard_count=1)
-        monkeypatch.setattr("etcdmeta.report.idle_nodes.find_largest_shard", lambda *_: large)
+        monkeypatch.setattr("etcdmeta.report.idle_nodes._find_largest_copy", lambda _: LEAST_SHARD_SIZE)
         for screen in ("shard status", "node list"):
             answer = rig.run(screen)
             assert answer.code == 0, answer.text

@@ -8,7 +8,6 @@ import pytest
 from etcdmeta import MetaStore
 from etcdmeta.commands.node import DrainNode, SetNodeKind
 from etcdmeta.model.entities import DiskUsage, Liveness
-from etcdmeta.model.shard_growth import LargestShard
 from etcdmeta.records import keys
 from etcdmeta.records.codec import SCHEMA_VERSION, encode_record
 from etcdmeta.version import __version__
@@ -237,8 +236,7 @@ def test_too_few_nodes_are_a_warning_that_fails_no_check(run, store):
 
 
 def test_only_matching_nodes_are_said_to_get_no_writes(run, store, world, monkeypatch):
-    large = LargestShard(size=1 << 30, shard_count=1)
-    monkeypatch.setattr("etcdmeta.report.idle_nodes.find_largest_shard", lambda *_: large)
+    monkeypatch.setattr("etcdmeta.report.idle_nodes._find_largest_copy", lambda _: 1 << 30)
     select(store, replicas=1)
     store.create_shard_group("d", "autogen", time.time_ns())
     for node_id in (1, 2, 3, 4):

@@ -68,11 +68,11 @@ def test_only_longer_groups_are_named(meta_store, change, notices):
         ({"shard_size": 2**40}, {"shard_size": "100MiB"}, True, True),
         ({}, {"shard_size": "100MiB"}, False, False),
         ({}, {"shard_size": "1TiB"}, True, False),
-        ({"shard_size": 2**20}, {"shard_size": "100MiB"}, True, False),
-        ({"shard_size": 2**20, "max_size": 2**30}, {"shard_size": 0}, True, False),
+        ({"shard_size": 2**20}, {"shard_size": "100MiB"}, True, True),
+        ({"shard_size": 2**20}, {"shard_size": 0}, True, False),
     ],
 )
-def test_a_lower_size_names_the_group_that_outlasts_it(before, change, is_measured, is_named):
+def test_a_new_size_names_the_group_that_outlasts_it(before, change, is_measured, is_named):
     cluster = SimulatedCluster()
     (node_id,) = cluster.add_nodes(1)
     cluster.add_database()
