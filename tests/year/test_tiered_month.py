@@ -17,7 +17,7 @@ from tests.year.written_cluster import REPORT_SECONDS, SERIES, Point, find_rule_
 pytestmark = pytest.mark.long
 
 DURATION, MOVE_AFTER = 12 * DAY, 2 * DAY
-SHARD_SIZE = 4 * SIZE
+SHARD_SIZE = 8 * SIZE
 """Smaller shards would give more groups and plans, and cost too much time."""
 MAX_SIZE = 130 * SIZE
 """The month reaches it in its fourth week."""
