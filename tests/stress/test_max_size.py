@@ -112,7 +112,9 @@ class Collector:
         yield
 
         def is_reported(snapshot):
-            growth = sum(size - before.get(shard_id, 0) for shard_id, size in read_shard_sizes(snapshot).items())
+            """Only the group of the write counts, because the previous one may shrink by as much."""
+            sizes, group = read_shard_sizes(snapshot), snapshot.policy("db").group_at(self.acknowledged[-1])
+            growth = sum(sizes[shard.id] - before.get(shard.id, 0) for shard in group.shards) if group else 0
             return growth > SERIES * self._value_bytes // 2  # A compaction may have freed some blocks meanwhile.
 
         self._store.wait_for(is_reported, TIMEOUT)
