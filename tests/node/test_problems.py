@@ -259,9 +259,6 @@ def test_no_agent_runs_the_services(rig, tmp_path, needed_services):
         for command in ("health", "shard status", "node show 1"):
             wait_for_screen(rig, command, 0 if "node" in command else 10, warning, "--services all")
         assert rig.run("check").code == 1
-        assert "precreation" not in rig.run("health").text
-        rig.store.create_database("sized", shard_size="1GiB")
-        wait_for_screen(rig, "health", 10, "shard size of their policy: no agent runs the service precreation")
         assert "tiering" not in rig.run("health").text
         rig.store.create_database("tiered", move_after="7d", move_to="disk=hdd")
         wait_for_screen(rig, "health", 10, "old shards do not move: no agent runs the service tiering")

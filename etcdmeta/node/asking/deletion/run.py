@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from etcdmeta.commands.deletion import BeginDeletion, FinishDeletion
 from etcdmeta.commands.hold import require_not_held
+from etcdmeta.commands.node import all_nodes_have_rows
 from etcdmeta.dataplane.asking.parallel import map_in_parallel
 from etcdmeta.errors import (
     ClusterRestored,
@@ -137,7 +138,8 @@ class Deletion:
         if not ahead:
             return result
         until = max(target.tombstone.version for target in ahead)
-        policies = sorted({format_policy(request.database, target.policy) for target in ahead})
+        names = {format_policy(request.database, target.policy) for target in ahead}
+        policies = sorted(names) if all_nodes_have_rows(self._snapshot) else []
         warning = warn_of_refused_writes(
             until, policies=policies, covers_future=request.end > now, is_dry_run=request.dry_run
         )
