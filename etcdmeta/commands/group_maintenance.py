@@ -293,8 +293,8 @@ def _check_room_to_grow(policy: PolicyView, group: ShardGroup, extended: dict[in
                 f"cannot lift the truncation of shard group {group.id}, which would end at {format_time(group.end)}: "
                 f"shard group {other.id} covers {format_time(other.start)} to {format_time(other.end)}",
                 value=other.id,
-                rule="shard groups of a policy do not overlap, and points may have been written to the later group",
-                remedy="leave it truncated: queries read both groups",
+                rule="shard groups of a policy do not overlap, and the later one may have had points, even if deleted",
+                remedy="leave it truncated",
             )
     return min([group.start, *(other.start for other in others)])
 

@@ -12,7 +12,7 @@ from etcdmeta.model.group_lengths import GROUPS_IN_MAX_SIZE
 from etcdmeta.model.max_size import PolicyUsage, add_up, measure_usage
 from etcdmeta.model.names import format_policy, format_size, name_nodes, pluralize
 from etcdmeta.model.retention import FOREVER
-from etcdmeta.model.shard_growth import list_all_unmeasured, select_overdue
+from etcdmeta.model.shard_growth import list_unmeasured, select_overdue
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.quoting import quote_arguments, quote_word
 
@@ -145,7 +145,7 @@ def _describe_future(policy: PolicyView, usage: PolicyUsage) -> Iterator[str]:
 
 def _describe_unmeasured(policy_name: str, policy: PolicyView, now: int) -> list[str]:
     """Returns a warning if shards count as 0, because their owners should have reported their sizes, but have not."""
-    shards = list(select_overdue(policy.snapshot, list_all_unmeasured(policy), now))
+    shards = list(select_overdue(policy.snapshot, list_unmeasured(policy), now))
     if not shards:
         return []
     silent = {node_id for shard in shards for node_id in shard.node_ids}

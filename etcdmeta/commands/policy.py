@@ -543,7 +543,8 @@ def describe_policy(policy: RetentionPolicy) -> str:
         copies = describe_auto_replicas(policy.replicas)
     return (
         f"{policy.name!r} (duration {policy.duration.influxql()}, {copies}, "
-        f"shard groups of {policy.group_duration.influxql()}{shards}{size}{limit}{nodes})"
+        f"shard groups of {'up to ' * policy.has_short_groups}{policy.group_duration.influxql()}"
+        f"{shards}{size}{limit}{nodes})"
     )
 
 

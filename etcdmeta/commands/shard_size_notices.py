@@ -14,13 +14,7 @@ from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.group_lengths import choose_length, find_growth
 from etcdmeta.model.names import format_policy, format_size, list_some, pluralize
 from etcdmeta.model.node_preferences import NodePreferences
-from etcdmeta.model.shard_growth import (
-    OVERSIZE_FACTOR,
-    list_oversized,
-    list_recent_groups,
-    list_unmeasured,
-    select_overdue,
-)
+from etcdmeta.model.shard_growth import OVERSIZE_FACTOR, list_oversized, list_unmeasured, select_overdue
 from etcdmeta.model.shares import MAX_OWNERS_PER_GROUP, MAX_SHARDS_PER_GROUP
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.quoting import quote_arguments
@@ -58,7 +52,7 @@ def warn_of_shard_sizes(snapshot: Snapshot, now: int) -> list[str]:
 def describe_accepted_shards(policy: PolicyView) -> list[str]:
     """Returns the notice of a command that changes a policy, and so ends the warning of its oversized shards."""
     problem = _describe_oversized(policy)
-    return [f"{problem}; they stay as they are, and no screen warns of them from now on"] if problem else []
+    return [f"{problem}; no screen warns of that from now on"] if problem else []
 
 
 # --- How many shards there will be
@@ -106,7 +100,7 @@ def _warn_of_policy(policy: PolicyView, now: int) -> str:
         return obstacle
     policy_name, shard_size = format_policy(policy.database.name, policy.name), format_exact_size(policy.shard_size)
     accept = f"etcdmeta rp alter {quote_arguments(policy_name, options=f'--shard-size {shard_size}')}"
-    return f"{problem}, as after a jump in the load; no shard can be divided, so accept that with `{accept}`"
+    return f"{problem}, as after a jump in the load or a backfill; no shard can be divided, so accept it: `{accept}`"
 
 
 def _describe_oversized(policy: PolicyView) -> str:
@@ -122,10 +116,9 @@ def _describe_oversized(policy: PolicyView) -> str:
 def _find_obstacles(policy: PolicyView, settings: RetentionPolicy, growth: float | None, now: int) -> Iterator[str]:
     name = format_policy(policy.database.name, settings.name)
     if growth is None:
-        unmeasured = list_unmeasured(policy.snapshot, (span.id for span in list_recent_groups(policy, now)))
-        if any(select_overdue(policy.snapshot, unmeasured, now)):
+        if any(select_overdue(policy.snapshot, list_unmeasured(policy), now)):
             yield (
-                f"the shard size of {name} has no effect, because no node has reported the sizes of its recent shards; "
+                f"the shard size of {name} has no effect, because no node has reported the sizes of its shards; "
                 "`etcdmeta help lifecycle` says which nodes do"
             )
         return

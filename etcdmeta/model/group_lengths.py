@@ -94,8 +94,11 @@ class GroupPlanner:
 
     @cached_property
     def _backfill_length(self) -> int:
-        growth = find_growth(self.policy, self._now)
-        return self._fit(growth) if growth else _DAY * LEAST_LENGTH
+        """A growth that was seen only for a short time, as in the first points of a trial, allows at most a day."""
+        growth, day = find_growth(self.policy, self._now), _DAY * LEAST_LENGTH
+        if not growth:
+            return day
+        return min(self._fit(growth), max(day, _double(next(self.policy.spans_until(self._now))) // day * day))
 
     @cached_property
     def _is_flooded(self) -> bool:

@@ -29,24 +29,23 @@ class UnmeasuredShard(NamedTuple):
     node_ids: tuple[int, ...]
 
 
-def list_recent_groups(policy: PolicyView, now: int) -> Iterator[Span]:
-    """Yields the groups that have taken the points of the last week, and at least the last three."""
-    for count, span in enumerate(policy.spans_until(now)):
-        if count >= _RECENT_GROUPS and span.end <= now - _RECENT_TIME:
-            return
-        yield span
-
-
 def measure_growth(policy: PolicyView, now: int, least_length: int) -> float | None:
-    """Returns the bytes per nanosecond of the fastest recent group. None if none of them has a known size.
+    """Returns the bytes per nanosecond of the fastest recent group. None if no group has a known size.
+
+    The recent groups are those that have taken the points of the last week, and at least the last three of known size.
 
     A group counts as if all its shards were as large as its largest. So the result, divided by the number of shards in
     a new group, is the growth of that group's largest shard.
 
     A group counts as having lasted at least ``least_length``, because the first bytes of a shard are mostly overhead.
     """
-    measured = filter(None, (_measure_group(policy, span, now) for span in list_recent_groups(policy, now)))
-    return max((size / max(elapsed, least_length) for size, elapsed in measured), default=None)
+    rates: list[float] = []
+    for span in policy.spans_until(now):
+        if len(rates) >= _RECENT_GROUPS and span.end <= now - _RECENT_TIME:
+            break
+        if measured := _measure_group(policy, span, now):
+            rates.append(measured[0] / max(measured[1], least_length))
+    return max(rates, default=None)
 
 
 def measure_surge(policy: PolicyView, now: int, least_length: int) -> float:
@@ -97,24 +96,17 @@ def _list_shards(policy: PolicyView) -> Iterator[ShardRef]:
     return chain.from_iterable(patterns.values())
 
 
-def list_all_unmeasured(policy: PolicyView) -> Sequence[UnmeasuredShard]:
-    """`list_unmeasured` for all live groups of a policy."""
-    return policy.snapshot.derive_from_sizes(("unmeasured", policy.id), partial(_find_unmeasured, policy))
+def list_unmeasured(policy: PolicyView) -> Sequence[UnmeasuredShard]:
+    """Returns the shards of a policy's live groups that have serving owners, none of which has reported a size."""
+    return policy.snapshot.derive_from_sizes(("unmeasured", policy.id), lambda: list(_find_unmeasured(policy)))
 
 
-def _find_unmeasured(policy: PolicyView) -> list[UnmeasuredShard]:
-    known = policy.snapshot.size_sums().by_shard
-    group_ids = {group_id for _, group_id, shard_id in _list_shards(policy) if shard_id not in known}
-    return list(list_unmeasured(policy.snapshot, group_ids))
-
-
-def list_unmeasured(snapshot: Snapshot, group_ids: Iterable[int]) -> Iterator[UnmeasuredShard]:
-    """Yields the shards of these groups that have serving owners, none of which has reported a size."""
-    for group_id in group_ids:
+def _find_unmeasured(policy: PolicyView) -> Iterator[UnmeasuredShard]:
+    snapshot, known = policy.snapshot, policy.snapshot.size_sums().by_shard
+    for group_id in {group_id for _, group_id, shard_id in _list_shards(policy) if shard_id not in known}:
         group = snapshot.group(group_id)
         for shard in group.shards:
-            owners = list(shard.serving_owners())
-            if owners and all(snapshot.copy_size(shard.id, owner.node_id) is None for owner in owners):
+            if shard.id not in known and (owners := shard.serving_owners()):
                 since = max([group.start, *(owner.since for owner in owners if owner.since is not None)])
                 yield UnmeasuredShard(since, tuple(owner.node_id for owner in owners))
 

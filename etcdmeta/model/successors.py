@@ -7,7 +7,7 @@ that ends sooner is deleted sooner. Reads then leave its times out, or the value
 from __future__ import annotations
 
 from etcdmeta.model.entities import ShardGroup
-from etcdmeta.model.snapshot import PolicyView
+from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.timeindex import Span
 
 
@@ -23,3 +23,9 @@ def list_deleted_successors(policy: PolicyView, group: ShardGroup) -> list[Span]
         for start, own_end, group_id in policy.deleted_spans()
         if cut <= start < end and rows[group_id][2] >= group.create_revision
     ]
+
+
+def list_predecessors(snapshot: Snapshot, group_id: int) -> list[ShardGroup]:
+    """Returns the truncated groups that may have points in the time of this one."""
+    group = snapshot.group(group_id)
+    return [cut for cut in snapshot.policy_of(group).truncated_groups() if cut.effective_end <= group.start < cut.end]

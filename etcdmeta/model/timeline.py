@@ -64,7 +64,7 @@ class Timeline(GroupPlanner):
             return InvalidTime(
                 f"the policy {self.policy.name!r} takes no new shard group as far ahead as {format_time(time)}",
                 value=time,
-                rule=f"it has a size, and {MAX_EXTRA_GROUPS} groups before that time are already over a day ahead",
+                rule=f"with a shard size or max size, none follows {MAX_EXTRA_GROUPS} groups that are over a day ahead",
                 remedy="check the times, delete the groups of wrong ones, or give forecasts a policy without a size",
             )
         else:

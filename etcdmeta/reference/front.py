@@ -43,6 +43,7 @@ from etcdmeta.errors import (
     Unavailable,
     WaitTimedOut,
 )
+from etcdmeta.model.times import guess_other_unit
 from etcdmeta.node import DatabaseNode
 from etcdmeta.node.asking.reading import WantedRows
 from etcdmeta.node.storage.answer_memory import AnswerMemory, Place
@@ -142,8 +143,8 @@ class Front:
                 await write_points(database, points, policy=policy, min_copies=min_copies)
             except NotAcknowledged as error:
                 _, cause = error.failures[0]
-                if isinstance(cause, InvalidTime):  # Its own remedy is for Python.
-                    error.remedy = "if the times are seconds, add &precision=s"
+                if isinstance(cause, InvalidTime) and isinstance(cause.value, int) and guess_other_unit(cause.value):
+                    error.remedy = "if the times are seconds, add &precision=s"  # Its own is for Python.
                 if bad.count and not error.is_retryable:  # Otherwise these words would make collectors give up.
                     error.message = f"{bad.explain().message}; {error.message}"
                 raise

@@ -207,6 +207,19 @@ def test_a_backfill_gets_the_length_of_the_growth_or_else_a_day(hourly, at, star
     assert span(make_cluster(hourly).add_group(at)) == (start, end)
 
 
+def test_the_first_points_of_a_trial_give_a_backfill_no_more_than_a_day():
+    cluster = make_cluster()
+    report(cluster, cluster.add_group(cluster.now), 8192)
+    assert span(cluster.add_group(MONDAY - WEEK)) == (MONDAY - WEEK, MONDAY - 6 * DAY)
+
+
+def test_groups_of_unknown_size_do_not_hide_the_growth_of_a_backfill():
+    cluster = make_cluster()
+    report(cluster, cluster.add_group(MONDAY - 4 * WEEK), SIZE)
+    groups = [cluster.add_group(MONDAY - 3 * WEEK + days * DAY) for days in range(5)]
+    assert [group.end - group.start for group in groups] == [12 * HOUR] * 5
+
+
 def test_two_writers_that_choose_different_lengths_cannot_both_commit():
     cluster = make_cluster(hourly=41 * MIB)
     long = cluster.prepare(CreateShardGroup(database="metrics", at=NOON))
@@ -344,7 +357,7 @@ def test_oversized_shards_are_named_until_they_are_accepted_or_deleted():
     (warning,) = warn_of_shard_sizes(cluster.snapshot, cluster.now)
     assert "has 1 shard (4) of up to 2.0 GiB" in warning
 
-    assert "they stay as they are" in alter(cluster, shard_size=SIZE)[0]
+    assert "no screen warns of that" in alter(cluster, shard_size=SIZE)[0]
     assert warn_of_shard_sizes(cluster.snapshot, cluster.now) == []
     assert not cluster.run(AlterPolicy(database="metrics", name="autogen", shard_size=SIZE)).changed
     report(cluster, cluster.add_group(MONDAY - 13 * WEEK), 5 * SIZE)

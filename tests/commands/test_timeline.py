@@ -82,7 +82,7 @@ def test_far_ahead_the_limit_refuses_only_points_that_need_a_new_group():
     assert LIMIT <= len(times) - len(refused) < LIMIT + PER_COMMIT
     near, far = cluster.now + DAY + HOUR, times[LIMIT] + 5 * HOUR
     assert write(cluster, [NOON - DAY, cluster.now, near, far, times[LIMIT - 1] + MINUTE]) == [far]
-    with pytest.raises(InvalidTime, match="20 groups before that time are already over a day ahead"):
+    with pytest.raises(InvalidTime, match="none follows 20 groups that are over a day ahead"):
         raise Timeline(cluster.snapshot.policy("metrics"), cluster.now).find_refusal(far)
     cluster.alter_policy(shard_size=0)
     assert write(cluster, [far, refused[0]]) == []

@@ -309,7 +309,7 @@ def test_versions_that_are_ahead_are_reported_also_after_a_restart(rig):
 
 
 @pytest.mark.long
-def test_a_deletion_warns_that_it_refuses_new_points_and_its_way_around_works(rig):
+def test_a_deletion_warns_that_it_refuses_new_points_and_its_way_around_works(rig, monkeypatch):
     node, database, version = write_ahead(rig)
     trial = node.delete(database, selection=Selection("cpu"), dry_run=True)
     assert trial.refuses_writes_until == version
@@ -327,6 +327,10 @@ def test_a_deletion_warns_that_it_refuses_new_points_and_its_way_around_works(ri
     node.store.read_consistent()
     write_new_point(node, database)
     assert [row.value for row in node.read(database)] == ["2"]
+
+    monkeypatch.setattr("etcdmeta.node.asking.deletion.run.all_nodes_have_rows", lambda _: False)  # as beside 0.7.0
+    node.write(database, [DataPoint(time.time_ns(), "cpu", {}, {"load": "3"}, version)])
+    assert node.delete(database, selection=Selection("cpu")).warning.endswith("write such points after that time")
 
 
 @pytest.mark.long

@@ -31,8 +31,9 @@ from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.health import CATCHING_UP, DAMAGED
 from etcdmeta.model.max_size import measure_usage
-from etcdmeta.model.names import format_policy, pluralize
+from etcdmeta.model.names import format_policy, list_some, pluralize
 from etcdmeta.model.snapshot import PolicyView, Snapshot
+from etcdmeta.model.successors import list_predecessors
 from etcdmeta.model.times import format_time
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.groups import GroupItem, GroupOwnerItem, format_group_state, make_group_listing
@@ -139,6 +140,8 @@ def delete(
     numbers = list(map(_parse_group_id, ids))
     snapshot, _ = session.read_snapshot()
     question = _describe_deletion(make_group_listing(snapshot, map(snapshot.group, numbers)).items)
+    if cut := {group.id for number in numbers for group in list_predecessors(snapshot, number)} - set(numbers):
+        question += f", nor are the points of that time in the truncated shard group {list_some(sorted(cut))}"
     _change_groups(session, [DeleteShardGroup(group_id=number) for number in numbers], numbers, question)
     note_remaining_data(session, describe_deleted_files(snapshot, numbers))
     return 0
@@ -183,8 +186,8 @@ def truncate(
 ) -> None:
     """End shard groups early: later points go to new groups. Asks for confirmation.
 
-    Groups that already end by then, deleted groups and truncated groups do not change. --undo works as long as no
-    other group covers the time that was cut off. A truncated group expires no sooner than before. Needs --force
+    Groups that already end by then, and deleted groups, do not change. --undo works until a point creates a group
+    in the time that was cut off. A truncated group expires no sooner than before. Needs --force
     unless all nodes are reference nodes or come from a storage class: others return an entry twice that is written
     before and after.
     """
