@@ -408,6 +408,11 @@ class ShardGroup(Record):
         """The time from which on the group accepts no points: its end, or where it was truncated."""
         return self.end if self.truncated_at is None else min(self.end, self.truncated_at)
 
+    @property
+    def created_at(self) -> int:
+        """When the group was created, by its owners; 0 if unknown. It is too late if all of them have changed since."""
+        return min((owner.since or 0 for shard in self.shards for owner in shard.owners), default=0)
+
     def contains(self, time: int) -> bool:
         """Whether the group accepts points of that time. A deleted group accepts none."""
         return not self.is_deleted and self.start <= time < self.effective_end

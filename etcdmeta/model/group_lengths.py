@@ -18,7 +18,6 @@ from etcdmeta.model.retention import MIN_DURATION, YEAR_ONE
 from etcdmeta.model.shard_growth import measure_growth, measure_surge
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.timeindex import Span, TimeRange
-from etcdmeta.model.times import MIN_TIME
 
 LEAST_LENGTH = MIN_DURATION
 """The shortest length that is planned.
@@ -83,7 +82,7 @@ class GroupPlanner:
         last = next(self.policy.spans_until(time), None)
         begun = last if is_successor else next(self.policy.spans_until(self._now), None)
         longest: int = LEAST_LENGTH
-        if last and begun and self._find_creation(begun.id) < begun.end:  # A backfill says nothing about the load.
+        if last and begun and self.policy.snapshot.group(begun.id).created_at < begun.end:  # It was no backfill.
             longest = max(longest, min(_double(last), _double(begun), self._present_length))
         return _cut_evenly(TimeRange(max(gap.start, this_hour), gap.end), time, longest)
 
@@ -104,17 +103,13 @@ class GroupPlanner:
     def _is_flooded(self) -> bool:
         """Whether groups come faster than real data fills them, as with one request that spans years."""
         newest = nlargest(MAX_EXTRA_GROUPS, self.policy.group_ids())
-        return len(newest) == MAX_EXTRA_GROUPS and self._find_creation(newest[-1]) > self._now - LEAST_LENGTH // 6
+        since = self._now - LEAST_LENGTH // 6
+        return len(newest) == MAX_EXTRA_GROUPS and self.policy.snapshot.group(newest[-1]).created_at > since
 
     def _fit(self, growth: float) -> int:
         latest = next(self.policy.spans_until(self._now), None)
         estimate = self.policy.shards_per_group or (self.policy.snapshot.group(latest.id).shard_count if latest else 1)
         return choose_length(self.policy.record, growth, self._shard_count or estimate)
-
-    def _find_creation(self, group_id: int) -> int:
-        """Returns when a group was created. If all its owners have changed since, the result is too late."""
-        shards = self.policy.snapshot.group(group_id).shards
-        return min((owner.since or MIN_TIME for shard in shards for owner in shard.owners), default=MIN_TIME)
 
 
 def _double(span: Span) -> int:

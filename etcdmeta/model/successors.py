@@ -14,15 +14,21 @@ from etcdmeta.model.timeindex import Span
 def list_deleted_successors(policy: PolicyView, group: ShardGroup) -> list[Span]:
     """Returns the times that reads of a live group leave out, by their starts, each with the id of the successor.
 
-    The records of these successors stay as long as the group. Ids are not in the order of creation, but revisions are.
-    An import creates the groups in the order of their starts, so it keeps each successor behind its group.
+    The records of these successors stay as long as the group.
     """
-    cut, end, rows = group.effective_end, group.end, policy.snapshot.tables.groups
+    cut, end = group.effective_end, group.end
     return [
         Span(start, min(own_end, end), group_id)
         for start, own_end, group_id in policy.deleted_spans()
-        if cut <= start < end and rows[group_id][2] >= group.create_revision
+        if cut <= start < end and _came_later(policy.snapshot.group(group_id), group)
     ]
+
+
+def _came_later(deleted: ShardGroup, group: ShardGroup) -> bool:
+    """Ids are only roughly in the order of creation. Revisions are exactly, unless an import has brought the record."""
+    if deleted.mod_revision > deleted.create_revision:
+        return deleted.create_revision >= group.create_revision
+    return deleted.id > group.id or (deleted.deleted_at or 0) > group.created_at
 
 
 def list_predecessors(snapshot: Snapshot, group_id: int) -> list[ShardGroup]:

@@ -134,7 +134,7 @@ class ShardServer(BaseNode):
         """Returns one `Engine.answer` for each shard between ``start`` and ``end``, the oldest shard groups first.
 
         Together they cover each entry that was acknowledged before the call. A shard that has never had an entry may
-        give no answer. After a shard group was truncated, an entry that was written twice can be in two answers.
+        give no answer. After a truncation, a shard can give several, and an entry that was written twice can be in two.
 
         If an owner fails, or has not answered within 5 s, another one is asked. Raises `ShardUnavailable` if no owner
         of a shard answers, and `QueryTimedOut` after ``timeout`` seconds. Raises `InvalidQuery` if an engine refuses

@@ -147,3 +147,17 @@ def test_an_import_with_new_ids_keeps_the_time_left_out(open_rig, export, nodes,
         rig.do(f"export {tmp_path / 'export'} {export}")
         rig.do(f"import {tmp_path / 'export'} --db db --as copy {nodes} --yes")
         assert find_shown_times(rig.store, "copy") == list(KEPT)
+
+
+def test_a_group_that_was_deleted_before_the_truncated_one_hides_nothing_after_an_import(open_rig, tmp_path):
+    with open_rig(RowSums) as rig:
+        store = rig.store
+        store.add_node("db-1:8088")
+        store.create_database("db", replicas=1, group_duration="1h")
+        store.delete_shard_group(store.create_shard_group("db", "", ALONE).id)
+        store.alter_policy("db", "autogen", group_duration="7d")
+        store.create_shard_group("db", "", ALONE)
+        store.truncate_shard_groups(CUT, force=True)
+        rig.do(f"export {tmp_path / 'export'}")
+        rig.do(f"import {tmp_path / 'export'} --db db --as copy --nodes 1=1 --yes")
+        assert ALONE in find_shown_times(store, "copy")

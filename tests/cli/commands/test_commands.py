@@ -229,6 +229,15 @@ def test_delete_groups_checks_all_ids_first(metrics: Cli) -> None:
     assert metrics("group", "delete", "1", "2", "--yes").out.count("marked") == 2
 
 
+def test_the_deletion_of_a_successor_names_the_truncated_group(metrics: Cli) -> None:
+    metrics("group", "create", "metrics", "--at", "2027-01-05")
+    metrics("group", "truncate", "--at", "2027-01-05T06:00:00Z", "--force", "--yes")
+    metrics("group", "create", "metrics", "--at", "2027-01-05T12:00:00Z")
+    for ids, is_named in ((["2"], True), (["1", "2"], False)):
+        asked = metrics("group", "delete", *ids, stdin="n\n", terminal=True).messages
+        assert ("the truncated shard group 1" in asked) == is_named
+
+
 def test_partly_done_names_finished_commands(environ: dict[str, str]) -> None:
     session = CliSession(environ | {"ETCDMETA_ENDPOINTS": "local://"}, io.StringIO(), io.StringIO(), io.StringIO())
     commands = [
