@@ -18,7 +18,7 @@ from tests.year.written_cluster import DATABASE, REPORT_SECONDS, SERIES, Point, 
 
 FAST, CHEAP = {"disk": "ssd"}, {"disk": "hdd"}
 REPLICAS = 2
-COPY_BYTES_PER_SECOND = 5 * 2**20
+COPY_BYTES_PER_SECOND = 10 * 2**20
 """This is so slow that most shards need one or two steps."""
 RECOVERY_SECONDS = 2 * HOUR
 """After a failure, a repair or the new rule, the moves may need so long to catch up."""
