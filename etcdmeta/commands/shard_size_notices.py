@@ -73,15 +73,10 @@ def _count_kept_shards(settings: RetentionPolicy, length: int, shard_count: int)
 
 
 def _describe_forecast(name: str, settings: RetentionPolicy, growth: float | None, shard_count: int) -> str:
-    if settings.group_duration <= group_lengths.LEAST_LENGTH:
-        length: int = settings.group_duration
-        forecast = f"the shard groups of {name} already have the least length of {settings.group_duration.influxql()}"
-    elif growth:
-        length = choose_length(settings, growth, shard_count)
-        forecast = f"at its recent growth, new shard groups of {name} last up to {Duration(length).influxql()}"
-    else:
-        length = group_lengths.LEAST_LENGTH
-        forecast = f"{name} has shown no growth yet; its shard groups can be as short as {Duration(length).influxql()}"
+    length = Duration(choose_length(settings, growth, shard_count) if growth else group_lengths.LEAST_LENGTH)
+    forecast = f"{name} has shown no growth yet; its shard groups can be as short as {length.influxql()}"
+    if growth:
+        forecast = f"at its recent growth, new shard groups of {name} last up to {length.influxql()}"
     shards = _count_kept_shards(settings, length, shard_count)
     period = f"in {settings.duration.influxql()}" if settings.duration else "a year"
     forecast += f", which makes about {pluralize(shards, 'shard')} {period}"

@@ -11,11 +11,12 @@ from __future__ import annotations
 
 from functools import cached_property
 from heapq import nlargest
+from itertools import chain
 from typing import Final
 
+from etcdmeta.model.durations import WEEK
 from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.retention import MIN_DURATION, YEAR_ONE
-from etcdmeta.model.shard_growth import measure_growth, measure_surge
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.timeindex import Span, TimeRange
 
@@ -30,6 +31,7 @@ _ROUND_LENGTHS: Final = (1, 2, 3, 6, 12, 24, 48, 72, 168, 336, 672)
 """1, 2, 3, 6 and 12 hours; 1, 2 and 3 days; 1, 2 and 4 weeks."""
 PLANNED_FILL: Final = 0.5
 """A new group is planned for this part of the size, so that the load can double."""
+_RECENT_GROUPS: Final = 3
 _DAY: Final = 24
 MAX_EXTRA_GROUPS: Final = 500
 """Of the short groups that a policy gets within ten minutes for the past, and of those that it has far ahead."""
@@ -38,8 +40,41 @@ GROUPS_IN_MAX_SIZE: Final = 10
 
 
 def find_growth(policy: PolicyView, now: int) -> float | None:
-    """Returns the growth of a whole group, in bytes per nanosecond. None if it is unknown."""
-    return measure_growth(policy, now, LEAST_LENGTH)
+    """Returns the bytes per nanosecond of the fastest recent group. None if no group has a known size.
+
+    These are at least three of known size, and all of the last week, so that no quiet weekend plans Monday's group.
+    Each counts as if all its shards were as large as its largest, and as having lasted at least an hour, because the
+    first bytes of a shard are mostly overhead.
+    """
+    rates: list[float] = []
+    for span in policy.spans_until(now):
+        if len(rates) >= _RECENT_GROUPS and span.end <= now - WEEK:
+            break
+        if measured := _measure_group(policy, span, now):
+            rates.append(measured[0] / max(measured[1], LEAST_LENGTH))
+    return max(rates, default=None)
+
+
+def _find_surge(policy: PolicyView, now: int) -> float:
+    """Returns the growth that the latest group may have reached by now. An unknown size counts as 0.
+
+    Its average hides a load that has jumped just before its end. So whatever it has beyond the growth of the group
+    before it counts as written within an hour, or in a long group, where chance adds more, within a 24th.
+    """
+    measured = (_measure_group(policy, span, now) or (0, 1) for span in policy.spans_until(now))
+    (size, elapsed), (size_before, length_before) = next(measured, (0, 1)), next(measured, (0, 1))
+    usual = size_before / length_before
+    return usual + max(0, size - usual * elapsed) / max(LEAST_LENGTH, elapsed / 24)
+
+
+def _measure_group(policy: PolicyView, span: Span, now: int) -> tuple[int, int] | None:
+    """Returns the bytes with which a group counts, and for how long it has taken points. None if they are unknown."""
+    size = policy.snapshot.derive_from_group_sizes(span.id, _count_largest_copy_for_all)
+    return None if size is None else (size, min(span.end, now) - span.start)
+
+
+def _count_largest_copy_for_all(shards: list[list[int]]) -> int | None:
+    return max(chain(*shards)) * len(shards) if any(shards) else None
 
 
 def choose_length(policy: RetentionPolicy, growth: float | None, shard_count: int) -> int:
@@ -88,8 +123,7 @@ class GroupPlanner:
 
     @cached_property
     def _present_length(self) -> int:
-        surge = measure_surge(self.policy, self._now, LEAST_LENGTH)
-        return self._fit(max(find_growth(self.policy, self._now) or 0, surge))
+        return self._fit(max(find_growth(self.policy, self._now) or 0, _find_surge(self.policy, self._now)))
 
     @cached_property
     def _backfill_length(self) -> int:

@@ -11,7 +11,6 @@ from dataclasses import replace
 from etcdmeta.commands.group import CreateShardGroup
 from etcdmeta.errors import CommandTooLarge, InvalidInput
 from etcdmeta.model.routing import MissingGroup, Route
-from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.timeline import Timeline
 from etcdmeta.model.times import format_time, guess_other_unit
 from etcdmeta.replication.sends import P
@@ -36,17 +35,6 @@ def divide_by_time(
         for part in alike.values():
             own = route if isinstance(route, Route) else replace(route, at=part[0].time)
             yield timeline.find_refusal(part[0].time) or own, part
-
-
-def create_group(store: MetaStore, snapshot: Snapshot, missing: MissingGroup, timeout: Callable[[], float]) -> None:
-    """Creates the group that a point lacks in a consistent snapshot.
-
-    Raises the result of `Timeline.find_refusal`, and the errors of the store.
-    """
-    timeline = Timeline(snapshot.policy(missing.database, missing.policy), store.internal.clock.now())
-    if refusal := timeline.find_refusal(missing.at):
-        raise refusal
-    _commit_groups(store, [missing], timeout)
 
 
 def create_groups(

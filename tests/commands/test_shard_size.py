@@ -303,11 +303,6 @@ def test_a_new_policy_is_told_the_most_shards_that_it_can_get():
     assert "its shard groups can be as short as 1h, which makes about 1,440 shards in 30d" in notice
 
 
-def test_a_policy_with_hourly_windows_is_told_that_they_cannot_be_shorter():
-    (notice,) = alter(make_cluster(), group_duration=Duration(HOUR))
-    assert "already have the least length of 1h, which makes about 8,760 shards a year" in notice
-
-
 def test_nothing_is_said_of_a_size_that_is_off_or_of_a_new_name():
     assert alter(make_cluster(hourly=SIZE), shard_size=0) == alter(make_cluster(hourly=SIZE), new_name="p") == ()
 

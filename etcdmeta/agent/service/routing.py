@@ -18,8 +18,9 @@ from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.names import text_from_bytes
 from etcdmeta.model.routing import MissingGroup
 from etcdmeta.model.snapshot import Snapshot
+from etcdmeta.model.timeline import Timeline
 from etcdmeta.replication.gate_start import read_current
-from etcdmeta.replication.groups import create_group
+from etcdmeta.replication.groups import create_groups
 from etcdmeta.replication.marks import commit_marks, find_objector
 from etcdmeta.replication.tickets import require_trusted
 from etcdmeta.rpc.pb import node_pb2 as pb
@@ -114,7 +115,10 @@ class RoutingMethods:
         missing = MissingGroup(text_from_bytes(request.database), text_from_bytes(request.policy), request.time)
         # The database may be so new that this agent does not know it yet.
         snapshot = await call.run_in_thread(read_current, self._store, call.remaining_seconds())
-        await call.commit_in_thread(create_group, self._store, snapshot, missing, call.remaining_seconds)
+        policy, now = snapshot.policy(missing.database, missing.policy), self._store.internal.clock.now()
+        if refusal := await call.run_in_thread(lambda: Timeline(policy, now).find_refusal(missing.at)):
+            raise refusal
+        await call.commit_in_thread(create_groups, self._store, missing, [missing.at], now, call.remaining_seconds)
         return map_version(self._store.latest())
 
     async def mark_owner(self, call: Call, request: pb.MarkOwnerRequest) -> pb.MapVersion:
