@@ -90,7 +90,7 @@ MAIN_ROWS = [
     Row("job-fails", WARNING, do.let_job_fail, "export has failed 40 times in a row", not_on=[STATUS, METRICS]),
     Row("retention", WARNING, do.exceed_max_size_twice, "deletes nothing above twice the max size", has_way_out=True),
     Row("certificate-expires", WARNING, do.use_certificate_of_one_day, "certificate expires: tls-cert of n1"),
-    Row("shard-size", WARNING, do.backfill, "1 shard of up to 700 MiB", has_way_out=True),
+    Row("shard-size", WARNING, do.backfill, "1 shard (2) of up to 700 MiB", has_way_out=True),
     Row("unchecked", UNKNOWN, do.hide_runs_of_jobs, "not checked: the runs of jobs", not_on=[STATUS, METRICS]),
     Row("shards-in-maintenance", WARNING, do.stop_owner_for_maintenance, "by maintenance", not_on=[HEALTH]),
     Row("insecure", INFO, reporting(3, insecure=True), "--insecure waives TLS and tokens on n3"),

@@ -48,7 +48,13 @@ class Refusal(Exception):
 
 
 FAILURES = (Refusal, OSError, HTTPException, grpc.RpcError)
-STATUSES = {"INVALID_INPUT": 400, "POINTS_REFUSED": 400, "DATABASE_NOT_FOUND": 404, "NOT_FOUND": 404}
+STATUSES = {
+    "INVALID_INPUT": 400,
+    "INVALID_TIME": 400,
+    "POINTS_REFUSED": 400,
+    "DATABASE_NOT_FOUND": 404,
+    "NOT_FOUND": 404,
+}
 """All other reasons have the status 503."""
 
 

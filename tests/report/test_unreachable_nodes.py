@@ -334,6 +334,8 @@ def test_plans_name_the_cause_and_warn_of_a_copy_that_must_come_from_it():
 
 def test_no_new_group_is_advised_for_its_sake():
     cluster = block(gated(owner(1)), 4)
+    for node_id in range(1, 5):
+        change_node(cluster, node_id, has_rows=True)
     cluster.policy("db", "single", replicas=1)
     cluster.group(2, ("db", "single"), NOW, {2: [owner(1)]})
     assert [idle.node_ids for idle in find_idle_nodes(cluster.snapshot(), NOW, least_size=0)] == [(2, 3)]
