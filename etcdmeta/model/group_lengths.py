@@ -34,7 +34,7 @@ PLANNED_FILL: Final = 0.5
 _RECENT_GROUPS: Final = 3
 _DAY: Final = 24
 MAX_EXTRA_GROUPS: Final = 500
-"""Of the short groups that a policy gets within ten minutes for the past, and of those that it has far ahead."""
+"""The most new groups in ten minutes before a backfill gets whole slots, and the most groups far ahead."""
 GROUPS_IN_MAX_SIZE: Final = 10
 """The number of full groups that make up the max size of a policy without a shard size."""
 
@@ -127,7 +127,7 @@ class GroupPlanner:
 
     @cached_property
     def _backfill_length(self) -> int:
-        """A growth that was seen only for a short time, as in the first points of a trial, allows at most a day."""
+        """The length of a group in the past. It is at most a day if the growth was seen only for a short time."""
         growth, day = find_growth(self.policy, self._now), _DAY * LEAST_LENGTH
         if not growth:
             return day

@@ -25,7 +25,7 @@ def list_deleted_successors(policy: PolicyView, group: ShardGroup) -> list[Span]
 
 
 def _came_later(deleted: ShardGroup, group: ShardGroup) -> bool:
-    """Ids are only roughly in the order of creation. Revisions are exactly, unless an import has brought the record."""
+    """Whether ``deleted`` was created later. Revisions say so exactly, unless it was imported; ids only roughly."""
     if deleted.mod_revision > deleted.create_revision:
         return deleted.create_revision >= group.create_revision
     return deleted.id > group.id or (deleted.deleted_at or 0) > group.created_at

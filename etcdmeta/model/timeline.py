@@ -29,7 +29,7 @@ class Timeline(GroupPlanner):
 
     @cached_property
     def _start_by_age(self) -> int:
-        """Like the service that deletes groups, this does not trust ``now`` if the clocks of the nodes are earlier."""
+        """The earliest time within the duration. As in retention, the clocks of the nodes count if they are earlier."""
         clocks = peer_clocks(self.policy.snapshot, 0)
         ahead = self._now - limit_by_peer_clocks(self._now, clocks) if clocks else 0
         return max(MIN_TIME, self._start_by_own_clock - ahead)

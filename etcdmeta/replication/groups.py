@@ -24,7 +24,7 @@ GROUPS_PER_COMMIT = 32
 def divide_by_time(
     timeline: Timeline, routed: Iterable[tuple[Route | MissingGroup, list[P]]]
 ) -> Iterator[tuple[Route | MissingGroup | InvalidInput, list[P]]]:
-    """Yields the results of `Snapshot.route_all`, but the points that the policy does not take with their refusal."""
+    """Yields the results of `Snapshot.route_all`. Points that the policy refuses come with the error as their route."""
     for route, points in routed:
         if isinstance(route, Route) and timeline.keeps(route.group.start):
             yield route, points

@@ -186,7 +186,7 @@ def truncate(
 ) -> None:
     """End shard groups early: later points go to new groups. Asks for confirmation.
 
-    Groups that already end by then, and deleted groups, do not change. --undo works until a point creates a group
+    Groups that already end by then, and deleted groups, do not change. --undo works until a new group is created
     in the time that was cut off. A truncated group expires no sooner than before. Needs --force
     unless all nodes are reference nodes or come from a storage class: others return an entry twice that is written
     before and after.
