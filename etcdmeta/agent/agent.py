@@ -35,7 +35,7 @@ from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.agent.config import SERVICE_CLASSES, AgentConfig, parse_host_port, select_services
 from etcdmeta.agent.database_check import DatabaseMonitor, DatabaseState
 from etcdmeta.agent.datadir import DataDirectory
-from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE, DiskMonitor, WatchedDisk, is_disk_report_on
+from etcdmeta.agent.disk_monitor import DISK_REPORT_VARIABLE, DiskMonitor, WatchedDisk, is_disk_report_on, read_disk
 from etcdmeta.agent.disk_watch import DiskWatch
 from etcdmeta.agent.health import HealthMonitor
 from etcdmeta.agent.heartbeat import Heartbeat
@@ -610,6 +610,8 @@ class Agent:
         store.internal.clock = self._clock
         store.internal.tokens = tokens
         store.internal.find_agent = lambda node_id: self if node_id == self.node_id else None
+        if self._disk is not None:
+            store.internal.read_disk = partial(read_disk, self._disk, store.latest)
         self._metrics.observe(store)
         self._info.store = store
 

@@ -16,6 +16,7 @@ import math
 import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,6 +24,7 @@ from etcdmeta.agent.disk_space import FolderWalk, read_space
 from etcdmeta.errors import EtcdMetaError, StoreClosed
 from etcdmeta.model.disks import DiskLevel, level_of
 from etcdmeta.model.entities import DiskUsage
+from etcdmeta.model.size_record import DiskReading
 from etcdmeta.model.snapshot import Position, Snapshot
 from etcdmeta.throttle import Throttle
 
@@ -52,6 +54,24 @@ class WatchedDisk(NamedTuple):
 
     folder: Path
     has_all_shards: bool
+
+
+def read_disk(disk: WatchedDisk, require_running: Callable[[], object]) -> DiskReading:
+    """Goes through the node's files now. `DiskMonitor` is too coarse for the sizes of a small policy.
+
+    Blocks, until it is done or ``require_running`` raises.
+    """
+    found = used = None
+    with suppress(OSError):  # The monitor logs that.
+        used = space.used_bytes if (space := read_space(disk.folder)) else None
+        walk = FolderWalk(disk.folder)
+        while not walk.is_finished:
+            require_running()
+            walk.step()
+        found = walk.total_bytes
+        if disk.has_all_shards and not walk.has_left_out:
+            used = found
+    return DiskReading(found, used)
 
 
 class _Measurement(NamedTuple):

@@ -89,9 +89,11 @@ class FolderWalk:
     def __init__(self, folder: Path) -> None:
         self.total_bytes = 0
         self.is_finished = False
+        self.has_left_out = False
+        """Whether it has passed a symbolic link or a mount point, behind which there may be more."""
         self.busy_seconds = 0.0
         """How long all steps have taken."""
-        self._sizes = _read_sizes(folder)
+        self._sizes = self._read_sizes(folder)
 
     def step(self) -> None:
         """Raises OSError if a folder cannot be read, because the sum would be too small."""
@@ -104,22 +106,26 @@ class FolderWalk:
             self.is_finished = True
         self.busy_seconds += time.monotonic() - started
 
-
-def _read_sizes(top: Path) -> Iterator[int]:
-    """Yields the bytes of each file and folder. The database may delete any of them meanwhile."""
-    device = top.stat().st_dev
-    folders = [str(top)]
-    while folders:
-        with suppress(FileNotFoundError, NotADirectoryError), os.scandir(folders.pop()) as entries:
-            for entry in entries:
-                try:
-                    status = entry.stat(follow_symlinks=False)
-                except FileNotFoundError:
-                    continue
-                size = status.st_blocks * _STAT_BLOCK_BYTES
-                if not entry.is_dir(follow_symlinks=False):
-                    # Each hard link counts for its part, so a snapshot of the files does not double the sum.
-                    yield size // max(1, status.st_nlink)
-                elif status.st_dev == device and entry.name != "lost+found":  # which only root may read
-                    folders.append(entry.path)
-                    yield size
+    def _read_sizes(self, top: Path) -> Iterator[int]:
+        """Yields the bytes of each file and folder. The database may delete any of them meanwhile."""
+        device = top.stat().st_dev
+        folders = [str(top)]
+        linked = set[int]()  # A file with hard links counts once, so a snapshot of the files does not change the sum.
+        while folders:
+            with suppress(FileNotFoundError, NotADirectoryError), os.scandir(folders.pop()) as entries:
+                for entry in entries:
+                    try:
+                        status = entry.stat(follow_symlinks=False)
+                    except FileNotFoundError:
+                        continue
+                    size = status.st_blocks * _STAT_BLOCK_BYTES
+                    if not entry.is_dir(follow_symlinks=False):
+                        self.has_left_out |= entry.is_symlink()
+                        yield 0 if status.st_ino in linked else size
+                        if status.st_nlink > 1:
+                            linked.add(status.st_ino)
+                    elif status.st_dev != device:
+                        self.has_left_out = True
+                    elif entry.name != "lost+found":  # which only root may read
+                        folders.append(entry.path)
+                        yield size

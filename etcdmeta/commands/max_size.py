@@ -30,7 +30,7 @@ class ExpireBySize(Command):
     - ``now``: the time that decides which groups have begun. It is a field for the same reason as in
       `ExpireShardGroups`.
     - ``group_ids``: if not empty, only these groups, as far as they still exceed the max size.
-    - ``force``: also if the policy has more than twice its max size. An operator must have seen the groups.
+    - ``force``: also above twice the max size if the disks do not confirm that. An operator must have seen the groups.
 
     Compares: ``mod(rp/P/info)``, because the max size may have been raised, and all groups of the policy, because one
     that has counted may have been deleted. The sizes are not compared, because they are minutes old anyway.
@@ -56,7 +56,8 @@ class ExpireBySize(Command):
             return unchanged(f"{name} has no max size", {"group_ids": []})
         usage = measure_usage(policy, self.now)
         if usage.is_implausible and not self.force:
-            return unchanged(f"{name} has more than twice its max size, so it loses nothing", {"group_ids": []})
+            reason = "has more than twice its max size, which the disks do not confirm"
+            return unchanged(f"{name} {reason}, so it loses nothing", {"group_ids": []})
         due = self._find_due(usage)
         if not due:
             return unchanged(f"no shard group of {name} is due for its max size", {"group_ids": []})
@@ -100,7 +101,7 @@ def name_groups(groups: Sequence[GroupSize]) -> str:
 
 def _describe_deletion(policy_name: str, usage: PolicyUsage, groups: Sequence[GroupSize]) -> str:
     return (
-        f"{policy_name} has {format_size(usage.size.min_bytes)}, above its max size of {format_size(usage.max_size)}: "
+        f"{policy_name} has {format_size(usage.settled_bytes)}, above its max size of {format_size(usage.max_size)}: "
         f"marked {name_groups(groups)} as deleted ({format_size(add_up(groups).min_bytes)}, until "
         f"{format_time(groups[-1].end)})"
     )

@@ -6,10 +6,12 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from etcdmeta.commands.max_size import name_groups
+from etcdmeta.commands.shard_size_notices import count_new_shards
+from etcdmeta.model.counted_sizes import check_disk
 from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.expiry import find_overdue_excess
 from etcdmeta.model.group_lengths import GROUPS_IN_MAX_SIZE
-from etcdmeta.model.max_size import PolicyUsage, add_up, measure_usage
+from etcdmeta.model.max_size import PolicyUsage, add_up, find_owners, measure_usage
 from etcdmeta.model.names import format_policy, format_size, name_nodes, pluralize
 from etcdmeta.model.retention import FOREVER
 from etcdmeta.model.shard_growth import list_unmeasured, select_overdue
@@ -33,6 +35,8 @@ def describe_max_size(
             f"retention still deletes the oldest shard groups of {policy_name} while it is larger than its max size of "
             f"{format_size(settings.max_size)}; to keep them for the whole duration: `{command}`"
         )
+    if existing is None or _list_group_settings(existing.record) != _list_group_settings(settings):
+        notices += _describe_large_groups(snapshot, policy_name, settings, now)
     if existing is None or existing.max_size != settings.max_size:
         if existing is not None:
             notices += _describe_unmeasured(policy_name, existing, now)
@@ -49,12 +53,29 @@ def warn_of_max_sizes(snapshot: Snapshot, now: int) -> list[str]:
     if (more := len(by_policy) - _MAX_WARNED_POLICIES) > 0:
         others = pluralize(more, "other policy", "other policies")
         warnings.append(f"the max size of {others} is not kept either; `etcdmeta rp list -o wide` shows the sizes")
-    owners = {node_id for policy in policies for node_id in _find_owners(policy)}
+    owners = {node_id for policy in policies for node_id in find_owners(policy)}
     return [*warnings, *_describe_waiting_nodes(snapshot, owners)]
 
 
 def _is_longer(duration: int, before: int) -> bool:
     return before != FOREVER and (duration == FOREVER or duration > before)
+
+
+def _list_group_settings(settings: RetentionPolicy) -> tuple[object, ...]:
+    """Returns what decides the size of a full group, and the max size."""
+    return settings.max_size, settings.shard_size, settings.shards_per_group, settings.replicas, settings.node_selector
+
+
+def _describe_large_groups(snapshot: Snapshot, policy_name: str, settings: RetentionPolicy, now: int) -> Iterator[str]:
+    """Yields a warning if the shard size allows larger groups than the max size alone would."""
+    count = count_new_shards(snapshot, settings, now) if settings.shard_size else 0
+    if (group_size := count * settings.shard_size) * GROUPS_IN_MAX_SIZE > settings.max_size:
+        command = f"etcdmeta rp alter {quote_arguments(policy_name, options='--shard-size off')}"
+        yield (
+            f"the shard size of {policy_name} is too large for its max size of {format_size(settings.max_size)}: "
+            f"retention deletes whole groups, and one of {pluralize(count, 'shard')} can have "
+            f"{format_size(group_size)}; to keep groups below a tenth of the max size: `{command}`"
+        )
 
 
 def _name(policy: PolicyView) -> str:
@@ -63,10 +84,6 @@ def _name(policy: PolicyView) -> str:
 
 def _add_up_largest_copies(policy: PolicyView) -> int:
     return policy.snapshot.policy_size(policy.database.name, policy.name).one_copy.min_bytes
-
-
-def _find_owners(policy: PolicyView) -> Collection[int]:
-    return policy.snapshot.owner_counts_by_policy().get((policy.database.id, policy.id), {}).keys()
 
 
 # --- The policy stays above its max size
@@ -81,9 +98,10 @@ def explain_excess(policy: PolicyView, now: int) -> list[str]:
     if not policy.max_size or _add_up_largest_copies(policy) <= tolerated:  # This spares most policies the rest.
         return []
     usage = measure_usage(policy, now)
-    warnings = [*_describe_future(policy, usage), *_describe_unequal_copies(policy, usage)]
-    if usage.size.min_bytes > tolerated and (cause := _find_cause(policy, usage, now)):
-        size, max_size = format_size(usage.size.min_bytes), format_size(usage.max_size)
+    warnings = list(_describe_future(policy, usage))
+    warnings += _describe_unbelieved(policy, usage) or _describe_unequal_copies(policy, usage)
+    if usage.settled_bytes > tolerated and (cause := _find_cause(policy, usage, now)):
+        size, max_size = format_size(usage.settled_bytes), format_size(usage.max_size)
         warnings.append(f"{_name(policy)} has {size}, above its max size of {max_size}: {cause}")
     return warnings
 
@@ -109,11 +127,13 @@ def _find_cause(policy: PolicyView, usage: PolicyUsage, now: int) -> str:
 
 def _describe_doubt(policy: PolicyView, usage: PolicyUsage) -> str:
     """Returns what an operator must do about a policy that has more than twice its max size."""
+    node_ids = {node_id for node_id, unconfirmed in usage.unconfirmed.items() if unconfirmed}
     sizes = f"etcdmeta shard status --rp {quote_word(_name(policy))} --sort size"
     delete = f"etcdmeta group delete --expired {quote_arguments(_name(policy))}"
     return (
-        "retention deletes nothing above twice the max size, because the reported sizes may be wrong; if those in "
-        f"`{sizes}` are right, `{delete}` deletes the oldest {pluralize(len(usage.find_excess()), 'shard group')}"
+        "retention deletes nothing above twice the max size, because no disk confirms the sizes of "
+        f"{name_nodes(node_ids)}; if those in `{sizes}` are right, `{delete}` deletes the oldest "
+        f"{pluralize(len(usage.find_excess()), 'shard group')}"
     )
 
 
@@ -153,6 +173,19 @@ def _describe_unmeasured(policy_name: str, policy: PolicyView, now: int) -> list
     return [
         f"the max size of {policy_name} does not count {pluralize(len(shards), 'shard')}, for which "
         f"{name_nodes(silent)} {verb} no sizes; `etcdmeta help lifecycle` says which nodes do"
+    ]
+
+
+def _describe_unbelieved(policy: PolicyView, usage: PolicyUsage) -> list[str]:
+    """Returns a warning if owners report far more than their disks have in use."""
+    if not usage.unbelieved_nodes:
+        return []
+    first = min(usage.unbelieved_nodes)
+    reported, disk = check_disk(policy.snapshot, first)
+    return [
+        f"the max size of {_name(policy)} does not count the sizes of {name_nodes(usage.unbelieved_nodes)}, which "
+        f"cannot be right: {name_nodes([first])} reports {format_size(reported)}, but has only "
+        f"{format_size(disk.used_bytes or 0)} on its disk; correct how its engine measures shards"
     ]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import ClassVar
 
 from etcdmeta.commands.base import (
@@ -31,6 +32,9 @@ _MAX_REMOVED_NODES = 16
 class ReportSizes(Command):
     """Replaces ``pages`` of a node's sizes. ``sizes`` has the bytes for each of ``shards``. An empty page is deleted.
 
+    - ``settled``: pairs of a shard's id and its settled size, for those of which that is less.
+    - ``found_bytes``, ``used_bytes``: see `SizeReport`. Without them, no disk confirms or refutes the sizes.
+
     It also deletes the pages of removed nodes, which an older release leaves behind.
 
     Compares: ``mod(node/N)``.
@@ -46,10 +50,23 @@ class ReportSizes(Command):
     pages: tuple[int, ...]
     shards: tuple[int, ...] = ()
     sizes: tuple[int, ...] = ()
+    settled: tuple[tuple[int, int], ...] = ()
+    found_bytes: int | None = None
+    used_bytes: int | None = None
 
     @classmethod
-    def split(cls, node_id: int, epoch: int, pages: Iterable[int], sizes: Mapping[int, int]) -> Iterator[ReportSizes]:
-        """The commands that replace any number of pages. ``sizes`` may also have the shards of other pages."""
+    def split(
+        cls,
+        node_id: int,
+        epoch: int,
+        pages: Iterable[int],
+        sizes: Mapping[int, int],
+        *,
+        settled: Mapping[int, int] | None = None,
+        found_bytes: int | None = None,
+        used_bytes: int | None = None,
+    ) -> Iterator[ReportSizes]:
+        """The commands that replace any number of pages. The mappings may also have the shards of other pages."""
         by_page = _sort_into_pages(sizes)
         waiting = sorted(pages)
         while waiting:
@@ -58,7 +75,16 @@ class ReportSizes(Command):
             while waiting and len(taken) < MAX_PAGES and len(shards) + len(by_page[waiting[-1]]) <= MAX_SHARDS:
                 taken.append(waiting.pop())
                 shards += by_page[taken[-1]]
-            yield cls(node_id=node_id, epoch=epoch, pages=taken, shards=shards, sizes=[sizes[i] for i in shards])
+            yield cls(
+                node_id=node_id,
+                epoch=epoch,
+                pages=taken,
+                shards=shards,
+                sizes=[sizes[i] for i in shards],
+                settled=[(i, settled[i]) for i in shards if i in settled] if settled else (),
+                found_bytes=found_bytes,
+                used_bytes=used_bytes,
+            )
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
         snapshot = context.snapshot
@@ -74,11 +100,19 @@ class ReportSizes(Command):
 
         # The old pages are not compared, because nothing of them is kept. That also replaces a quarantined one.
         builder = TransactionBuilder().require_mod_revision(keys.node(node.id), node.mod_revision)
-        sizes = dict(zip(self.shards, self.sizes, strict=True))
+        sizes, settled = dict(zip(self.shards, self.sizes, strict=True)), dict(self.settled)
         by_page = _sort_into_pages(sizes)
         for page in self.pages:
             if shards := tuple(by_page[page]):
-                report = SizeReport(node_id=node.id, page=page, shards=shards, sizes=tuple(sizes[i] for i in shards))
+                report = SizeReport(
+                    node_id=node.id,
+                    page=page,
+                    shards=shards,
+                    sizes=tuple(sizes[i] for i in shards),
+                    settled={i: settled[i] for i in shards if i in settled},
+                    found_bytes=self.found_bytes,
+                    used_bytes=self.used_bytes,
+                )
                 builder.put(keys.sizes(node.id, page), encode_record(report))
             else:
                 builder.delete(keys.sizes(node.id, page))
@@ -90,7 +124,8 @@ class ReportSizes(Command):
         if len(self.shards) != len(self.sizes):
             message = f"{len(self.sizes)} sizes for {len(self.shards)} shards"
             raise InvalidInput(message, value=len(self.sizes), rule="each shard has one size")
-        check_unsigned((*self.pages, *self.shards, *self.sizes), "page, shard id or size")
+        others = (*chain.from_iterable(self.settled), self.found_bytes or 0, self.used_bytes or 0)
+        check_unsigned((*self.pages, *self.shards, *self.sizes, *others), "page, shard id or size")
         if missing := set(map(page_of, self.shards)).difference(self.pages):
             rule = f"a report replaces whole pages of {SHARDS_PER_PAGE} shard ids"
             raise InvalidInput(f"page {min(missing)} has shards, but is not named", value=min(missing), rule=rule)

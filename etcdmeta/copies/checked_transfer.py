@@ -9,6 +9,7 @@ from etcdmeta.callbacks import await_callback
 from etcdmeta.copies.shard_transfer import CopyJob, ShardTransfer
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import ShardUnavailable
+from etcdmeta.model.size_record import ShardSize
 from etcdmeta.replication.gate_checks import GateChecks
 from etcdmeta.replication.stored_shards import FILES_MISSING
 
@@ -76,7 +77,7 @@ class CheckedTransfer(ShardTransfer):
         async with self._on_own_disk():
             return list(await self._transfer.shards())
 
-    async def measure_shards(self) -> Mapping[int, int | None]:
+    async def measure_shards(self) -> Mapping[int, int | ShardSize | None]:
         async with self._on_own_disk():
             return await self._transfer.measure_shards()
 

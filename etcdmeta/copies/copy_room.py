@@ -24,6 +24,7 @@ from etcdmeta.errors import CopyCancelled
 from etcdmeta.model.disks import COPY_LIMIT, LOW_WATERMARK, room_for_copies, room_for_missed_writes
 from etcdmeta.model.entities import DiskUsage
 from etcdmeta.model.names import format_size
+from etcdmeta.model.size_record import to_shard_size
 from etcdmeta.model.snapshot import Snapshot
 
 Report = Callable[[int | None, int | None], Awaitable[None]]
@@ -148,7 +149,8 @@ class CopyRoom:
         if disk is not None and claim.remaining > room_for_copies(disk):
             with suppress(Exception):  # The job that reports the sizes logs it.
                 sizes = await self._context.transfer.measure_shards()
-                claim.advance(sizes.get(claim.shard_id, 0), None)
+                size = to_shard_size(sizes.get(claim.shard_id, 0))
+                claim.advance(None if size is None else size.bytes, None)
 
     async def _check(self, claim: Claim, *, knows_remaining: bool) -> None:
         """Between two reports, the disk has bytes that still count as remaining."""

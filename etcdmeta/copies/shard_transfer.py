@@ -13,6 +13,7 @@ from etcdmeta.copies.headway import Headway
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.entities import Shard, ShardGroup
+from etcdmeta.model.size_record import ShardSize
 from etcdmeta.replication.tickets import Ticket
 
 _NO_TICKET = Ticket(0, 0, 0, 0, 0, 0)
@@ -160,12 +161,15 @@ class ShardTransfer(ABC):
         """
         raise NotImplementedError
 
-    async def measure_shards(self) -> Mapping[int, int | None]:
+    async def measure_shards(self) -> Mapping[int, int | ShardSize | None]:
         """By id, the bytes of each shard that has files on this node. None for a size that is unknown.
 
         This method is optional. With it, screens and plans know the sizes. It is called about once a second while they
         change, and less often if they do not, or if it is slow. Calls can overlap. After an exception, the last sizes
         stay.
+
+        A max size deletes data by these sizes. So count only the shards' own data, and return a `ShardSize` in place of
+        the number if you know whether that is still going to fall.
         """
         raise NotImplementedError
 

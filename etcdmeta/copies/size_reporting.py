@@ -12,11 +12,13 @@ from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.copies.context import JobContext
 from etcdmeta.copies.job import NodeJob, Sleep, Urgency
 from etcdmeta.copies.own_shards import OwnShards
+from etcdmeta.copies.settling import SettledSizes
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.errors import ReadOnly
 from etcdmeta.model.cluster_size import ClusterSize
+from etcdmeta.model.counted_sizes import check_disk
 from etcdmeta.model.report_schedule import Pace, ReportSchedule
-from etcdmeta.model.size_record import page_of, to_size
+from etcdmeta.model.size_record import DiskReading, ShardSize, page_of, to_shard_size, to_size
 from etcdmeta.records.keys import RecordKind
 from etcdmeta.store.listeners import Publication
 from etcdmeta.throttle import Throttle
@@ -77,6 +79,10 @@ class SizeReporting(NodeJob):
         """The last one of the transfer."""
         self._actual: dict[int, int] = {}
         """What the metadata should say."""
+        self._settling = SettledSizes(times, context.node_id)
+        self._settled: dict[int, int] = {}
+        """Of the copies whose actual size is greater."""
+        self._disk_read_at = -math.inf
         self._change = SizeChange()
         self._changed_at = -math.inf
         self._is_at_rest = False
@@ -107,7 +113,7 @@ class SizeReporting(NodeJob):
                 return await self._follow_disk(snapshot.position.epoch)
             # The sizes that an earlier storage has reported would stay for ever.
             if outdated := await context.threads.run(snapshot.copy_sizes, context.node_id):
-                await self._context.threads.run(self._commit, snapshot.position.epoch, outdated)
+                await context.threads.run(self._commit, snapshot.position.epoch, outdated, DiskReading())
             return Sleep()
         except ReadOnly:
             return Sleep(context.times.idle_measure)
@@ -118,7 +124,8 @@ class SizeReporting(NodeJob):
         if not self._change.shard_ids:
             self._schedule.cancel_turns()
         elif self._schedule.is_due(clock.monotonic(), self._choose_pace()):
-            await self._context.threads.run(self._commit, epoch, self._change.shard_ids)
+            disk = await self._context.threads.run(self._read_disk)
+            await self._context.threads.run(self._commit, epoch, self._change.shard_ids, disk)
             self._change = SizeChange()
             self._schedule.note_report(clock.monotonic())
         return Sleep(self._busy.rest_seconds, rest=self._busy.rest_seconds)
@@ -139,9 +146,11 @@ class SizeReporting(NodeJob):
         self._counted_changes = context.count_changes()
         await self._context.threads.run(self._shards.follow, context.store.latest())
         answer = await context.transfer.measure_shards()
-        if has_news or answer != self._answer:
+        if has_news or answer != self._answer or began >= self._settling.due_at:
             self._answer = dict(answer)
             await self._context.threads.run(self._compare)
+        if not self._change.shard_ids and began >= self._disk_read_at + context.times.size_period:
+            await self._context.threads.run(self._compare_disk)
         self._is_at_rest = began - self._changed_at >= context.times.sizes_at_rest
         worked = clock.monotonic() - began
         self._busy.rest_after(worked)
@@ -154,17 +163,44 @@ class SizeReporting(NodeJob):
         self._shards.follow(snapshot)
         incomplete |= self._shards.incomplete
 
-        actual = dict.fromkeys(self._shards.all - incomplete - self._answer.keys(), 0)
+        sizes = dict.fromkeys(self._shards.all - incomplete - self._answer.keys(), ShardSize(0, is_settled=True))
         for shard_id, answer in self._answer.items():
             is_id = to_size(shard_id) is not None  # A storage may take any file with a number for a shard.
-            if is_id and shard_id not in incomplete and (size := to_size(answer)) is not None:
-                actual[shard_id] = size
-        if actual != self._actual:
+            if is_id and shard_id not in incomplete and (size := to_shard_size(answer)) is not None:
+                sizes[shard_id] = size
+        self._settling.keep_only(self._answer.keys() - incomplete)
+        self._settled = self._settling.update(snapshot, sizes, self._context.clock.now(), clock.monotonic())
+        if (actual := {shard_id: size.bytes for shard_id, size in sizes.items()}) != self._actual:
             self._actual, self._changed_at = actual, clock.monotonic()
-        self._change = compare_sizes(snapshot.copy_sizes(self._context.node_id), actual)
 
-    def _commit(self, epoch: int, shard_ids: Iterable[int]) -> None:
-        context = self._context
+        pages = snapshot.size_pages(self._context.node_id)
+        reported = {shard_id: size for page in pages for shard_id, size in page.items()}
+        settled = {shard_id: size for page in pages for shard_id, size in page.settled.items()}
+        self._change = compare_sizes(reported, actual)
+        if settled != self._settled:
+            shard_ids, is_large = compare_sizes(reported | settled, actual | self._settled)
+            self._change = SizeChange(self._change.shard_ids | shard_ids, self._change.is_large or is_large)
+
+    def _compare_disk(self) -> None:
+        """Has a page written again if the stored reading does not confirm the sizes, and a new one would do better.
+
+        That reading may be from the middle of a compaction, from before a restore, or be missing.
+        """
+        stored = check_disk(self._context.store.latest(), self._context.node_id)
+        if self._actual and stored.unconfirmed_bytes:
+            new = stored._replace(disk=self._read_disk())
+            if new.is_believed != stored.is_believed or new.unconfirmed_bytes < stored.unconfirmed_bytes / 2:
+                self._change = SizeChange(frozenset({max(self._actual)}))
+
+    def _read_disk(self) -> DiskReading:
+        """Only the node's own agent knows the folder of the shards."""
+        internal, self._disk_read_at = self._context.store.internal, clock.monotonic()
+        return DiskReading() if internal.find_agent(self._context.node_id) is None else internal.read_disk()
+
+    def _commit(self, epoch: int, shard_ids: Iterable[int], disk: DiskReading) -> None:
+        context, pages = self._context, set(map(page_of, shard_ids))
         context.read_as_member()  # A commit to an etcd that was just restored would fork the history.
-        for command in ReportSizes.split(context.node_id, epoch, set(map(page_of, shard_ids)), self._actual):
+        for command in ReportSizes.split(
+            context.node_id, epoch, pages, self._actual, settled=self._settled, **disk._asdict()
+        ):
             context.commits.execute(command)

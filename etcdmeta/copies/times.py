@@ -76,6 +76,12 @@ class CopyTimes:
     size_period: float = 300.0
     """The longest time for which a changed size is not reported, in a small cluster. See `ClusterSize`."""
 
+    lasting_growth: float = 3600.0
+    """How long a shard of an ended group must stay larger until that is settled, if its engine cannot say."""
+
+    longest_settling: float = 86400.0
+    """The same while its engine says that the size is still going to fall. To compact a whole node takes hours."""
+
     rest_per_work: float = 10.0
     """The rest after a look at all files or all damaged shards, so that looking takes a tenth of the time."""
 

@@ -17,6 +17,7 @@ from typing import Final
 from etcdmeta.model.durations import WEEK
 from etcdmeta.model.entities import RetentionPolicy
 from etcdmeta.model.retention import MIN_DURATION, YEAR_ONE
+from etcdmeta.model.size_page import CopySize
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.timeindex import Span, TimeRange
 
@@ -73,8 +74,8 @@ def _measure_group(policy: PolicyView, span: Span, now: int) -> tuple[int, int] 
     return None if size is None else (size, min(span.end, now) - span.start)
 
 
-def _count_largest_copy_for_all(shards: list[list[int]]) -> int | None:
-    return max(chain(*shards)) * len(shards) if any(shards) else None
+def _count_largest_copy_for_all(shards: list[list[CopySize]]) -> int | None:
+    return max(copy.bytes for copy in chain(*shards)) * len(shards) if any(shards) else None
 
 
 def choose_length(policy: RetentionPolicy, growth: float | None, shard_count: int) -> int:

@@ -2,33 +2,36 @@
 
 Groups are deleted by reported numbers and without a person, so every doubt keeps them:
 
-- A shard counts with its smallest known serving copy. Another node may report too much, or be compacting. A shard of
+- A shard counts only with the settled part of a size that is believed (`etcdmeta.model.counted_sizes`). A shard of
   unknown size counts as 0.
 - Groups of the future neither count nor are deleted, because the clock of a client may be years ahead.
 - A group counts with at most half the max size. Otherwise a large one would be deleted as soon as it has ended, with
   points that are minutes old. The newest group, which is usually that of the present, is never deleted.
 - A truncated group may have points up to its original end, so it goes after the successors that end by then. Until
   that time it stays, and counts together with the newest group.
-- Above twice its max size, a policy loses nothing unless an operator confirms it. Real growth is gradual, so the only
-  copy of a shard, or every node, may report too much.
+- Above twice its max size, a policy loses nothing unless the disks or an operator confirm the sum. Real growth is
+  mostly gradual, so the only copy of a shard, or every node, may report too much.
 
 Sizes are in bytes, and times in nanoseconds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, NamedTuple
 
+from etcdmeta.model.counted_sizes import Counting, check_disk
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.size_totals import SizeTotal
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.model.times import MIN_TIME
 
 _PLAUSIBLE_FACTOR: Final = 2
-"""The multiple of the max size up to which the reports are believed."""
+"""The multiple of the max size up to which the reports need no confirmation."""
+_TOLERATED_PART: Final = 0.1
+"""The part of the max size that the disks may lack. A compaction can come between the sizes and the look at a disk."""
 
 
 class GroupSize(NamedTuple):
@@ -38,6 +41,7 @@ class GroupSize(NamedTuple):
     start: int
     end: int
     size: SizeTotal
+    settled_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,12 +51,16 @@ class PolicyUsage:
     - ``groups``: those that have begun, in the order of their ends. That is the order of their deletion.
     - ``future``: the others.
     - ``kept_from``: the groups that end then or later always stay. These are the newest, and those that have not ended.
+    - ``unconfirmed``: the `DiskCheck.unconfirmed_bytes` of each node on whose reports the sizes rest.
+    - ``unbelieved_nodes``: the owners whose sizes do not count.
     """
 
     max_size: int
     groups: Sequence[GroupSize]
     future: Sequence[GroupSize]
     kept_from: int
+    unconfirmed: Mapping[int, float]
+    unbelieved_nodes: Collection[int]
 
     @property
     def size(self) -> SizeTotal:
@@ -60,13 +68,19 @@ class PolicyUsage:
         return add_up(self.groups)
 
     @property
+    def settled_bytes(self) -> int:
+        """The part of `size` for which groups are deleted."""
+        return sum(group.settled_bytes for group in self.groups)
+
+    @property
     def is_implausible(self) -> bool:
         """Whether the policy is so far above its max size that a deletion needs the consent of an operator."""
-        return self.size.min_bytes > _PLAUSIBLE_FACTOR * self.max_size
+        is_confirmed = sum(self.unconfirmed.values()) <= _TOLERATED_PART * self.max_size
+        return not is_confirmed and self.settled_bytes > _PLAUSIBLE_FACTOR * self.max_size
 
     def find_excess(self) -> list[GroupSize]:
         """Returns the oldest groups, without which the policy fits. The caller must also ask `is_implausible`."""
-        kept = sum(group.size.min_bytes for group in self.groups if group.end >= self.kept_from)
+        kept = sum(group.settled_bytes for group in self.groups if group.end >= self.kept_from)
         older = [group for group in self.groups if group.end < self.kept_from]
         counted = sum(map(self._count, older)) + min(kept, self.max_size / 2)
         excess = []
@@ -79,18 +93,22 @@ class PolicyUsage:
 
     def find_oversized(self) -> list[GroupSize]:
         """Returns the groups that count with less than their size."""
-        return [group for group in self.groups if group.size.min_bytes > self._count(group)]
+        return [group for group in self.groups if group.settled_bytes > self._count(group)]
 
     def without(self, group_ids: Collection[int]) -> PolicyUsage:
         """Returns the usage after the deletion of these groups."""
         return replace(self, groups=[group for group in self.groups if group.id not in group_ids])
+
+    def once_settled(self) -> PolicyUsage:
+        """Returns the usage that follows if no size falls any more."""
+        return replace(self, groups=[group._replace(settled_bytes=group.size.min_bytes) for group in self.groups])
 
     def ended_by(self, time: int) -> PolicyUsage:
         """Returns the usage of only those groups that had ended by that time."""
         return replace(self, groups=[group for group in self.groups if group.end <= time])
 
     def _count(self, group: GroupSize) -> float:
-        return min(group.size.min_bytes, self.max_size / 2)
+        return min(group.settled_bytes, self.max_size / 2)
 
 
 def add_up(groups: Iterable[GroupSize]) -> SizeTotal:
@@ -101,24 +119,32 @@ def add_up(groups: Iterable[GroupSize]) -> SizeTotal:
 
 def measure_usage(policy: PolicyView, now: int, max_size: int = 0) -> PolicyUsage:
     """Measures all live groups of a policy. A ``max_size`` other than 0 replaces that of the policy."""
-    groups = policy.snapshot.derive_from_sizes(("groups", policy.id), partial(_measure_groups, policy))
+    snapshot = policy.snapshot
+    counting = Counting.of(snapshot, find_owners(policy))
+    groups, node_ids = snapshot.derive_from_sizes((counting, policy.id), partial(_measure_groups, policy, counting))
     newest = next(policy.spans_until(now), None)
     return PolicyUsage(
         max_size=max_size or policy.max_size,
         groups=[group for group in groups if group.start <= now],
         future=[group for group in groups if group.start > now],
         kept_from=now + 1 if newest is None else min(now + 1, newest.end),
+        unconfirmed={node_id: check_disk(snapshot, node_id).unconfirmed_bytes for node_id in node_ids},
+        unbelieved_nodes=counting.unbelieved_nodes,
     )
 
 
-def _measure_groups(policy: PolicyView) -> Sequence[GroupSize]:
-    measure = partial(policy.snapshot.derive_from_group_sizes, compute=_add_up_smallest_copies)
-    groups = (GroupSize(span.id, span.start, span.end, measure(span.id)) for span in policy.spans(original=True))
-    return sorted(groups, key=lambda group: (group.end, -group.start, -group.id))
+def _measure_groups(policy: PolicyView, counting: Counting) -> tuple[Sequence[GroupSize], set[int]]:
+    groups, node_ids = [], set[int]()
+    for span in policy.spans(original=True):
+        counted = policy.snapshot.derive_from_group_sizes(span.id, counting)
+        groups.append(GroupSize(span.id, span.start, span.end, counted.size, counted.settled_bytes))
+        node_ids |= counted.node_ids
+    return sorted(groups, key=lambda group: (group.end, -group.start, -group.id)), node_ids
 
 
-def _add_up_smallest_copies(shards: list[list[int]]) -> SizeTotal:
-    return SizeTotal(sum(min(sizes, default=0) for sizes in shards), unknown=shards.count([]))
+def find_owners(policy: PolicyView) -> Collection[int]:
+    """Returns the ids of the nodes that own a shard in one of the policy's live groups."""
+    return policy.snapshot.owner_counts_by_policy().get((policy.database.id, policy.id), {}).keys()
 
 
 def find_oldest_time(policy: PolicyView) -> int | None:

@@ -4,30 +4,34 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
-from typing import Protocol
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from etcdmeta.model.size_record import DiskReading
 
 
-class _Report(Protocol):
-    """A `SizeReport`, or its stored message, which is much faster to read."""
+class CopySize(NamedTuple):
+    """What a node has reported for its copy of a shard."""
 
-    @property
-    def shards(self) -> Sequence[int]: ...
-
-    @property
-    def sizes(self) -> Sequence[int]: ...
+    node_id: int
+    bytes: int
+    settled_bytes: int
 
 
 class SizePage:
     """The bytes by shard id. Arrays take 16 bytes for each copy, and a dict would take about 100."""
 
-    __slots__ = ("_shards", "_sizes", "largest")
+    __slots__ = ("_shards", "_sizes", "disk", "largest", "settled", "total")
 
-    def __init__(self, report: _Report) -> None:
-        sizes = report.sizes[:]
-        self._shards = array("Q", report.shards[: len(sizes)])
+    def __init__(
+        self, shards: Sequence[int], sizes: Sequence[int], settled: Mapping[int, int], disk: DiskReading
+    ) -> None:
+        self._shards = array("Q", shards[: len(sizes)])
         self._sizes = array("Q", sizes)
-        self.largest = max(sizes) if sizes else 0
+        self.largest = max(sizes, default=0)
+        self.total = sum(sizes)
+        self.settled = settled
+        self.disk = disk
 
     def get(self, shard_id: int) -> int | None:
         place = bisect_left(self._shards, shard_id)

@@ -21,7 +21,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
-from itertools import islice
+from itertools import chain, islice
+from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar, cast
 
 from etcdmeta.errors import (
@@ -73,7 +74,7 @@ from etcdmeta.model.plans import MOVES_PER_PAGE, Move, MovePlan
 from etcdmeta.model.retention import group_window
 from etcdmeta.model.routing import AnySeries, MissingGroup, Point, Route, TimedPoint, to_series_hash, to_series_hashes
 from etcdmeta.model.shard_index import ShardIndex, ShardsByPattern
-from etcdmeta.model.size_page import SizePage
+from etcdmeta.model.size_page import CopySize, SizePage
 from etcdmeta.model.size_record import page_of
 from etcdmeta.model.size_totals import DataSize, SizeSums, SizeTotal, add_up_sizes
 from etcdmeta.model.starts_record import NodeStarts
@@ -824,11 +825,22 @@ class Snapshot:
 
     def copy_sizes(self, node_id: int) -> dict[int, int]:
         """Each known `copy_size` of a node, by shard id. That includes its leftover files."""
-        sizes: dict[int, int] = {}
-        for page in self.tables.size_pages.get(node_id, ()):
-            # Not through the cache: the pages of many nodes would push all other records out of it.
-            sizes.update(self.decoder.size_page(self.tables.sizes[node_id, page]).items())
-        return sizes
+        return dict(chain.from_iterable(page.items() for page in self.size_pages(node_id)))
+
+    def reported_copy(self, shard_id: int, node_id: int) -> CopySize | None:
+        """The `copy_size`, with the part of it that is settled."""
+        number = page_of(shard_id)
+        if (row := self.tables.sizes.get((node_id, number))) is None:
+            return None
+        page = self._size_page(row, node_id, number)
+        size = page.get(shard_id)
+        return None if size is None else CopySize(node_id, size, min(size, page.settled.get(shard_id, size)))
+
+    def size_pages(self, node_id: int) -> list[SizePage]:
+        """The pages of a node's sizes, in the order in which it has written them."""
+        rows = (self.tables.sizes[node_id, page] for page in self.tables.size_pages.get(node_id, ()))
+        # Not through the cache: the pages of many nodes would push all other records out of it.
+        return [self.decoder.size_page(row) for row in sorted(rows, key=itemgetter(1))]
 
     def largest_copy_size(self) -> int:
         """No known `copy_size` is greater."""
@@ -839,7 +851,7 @@ class Snapshot:
         sizes = (self.copy_size(shard_id, owner.node_id) for owner in self.shard(shard_id).serving_owners())
         return max((size for size in sizes if size is not None), default=None)
 
-    def derive_from_group_sizes(self, group_id: int, compute: Callable[[list[list[int]]], T]) -> T:
+    def derive_from_group_sizes(self, group_id: int, compute: Callable[[list[list[CopySize]]], T]) -> T:
         """The result of ``compute`` for the known sizes of the serving copies of each shard in a live group.
 
         It builds no models. Following snapshots keep the result until that group or any size changes.
@@ -851,9 +863,9 @@ class Snapshot:
         result: T = self._by_group_sizes[compute, value]
         return result
 
-    def _list_serving_sizes(self, shard_id: int, statuses: Mapping[int, str]) -> list[int]:
+    def _list_serving_sizes(self, shard_id: int, statuses: Mapping[int, str]) -> list[CopySize]:
         serving = (node_id for node_id, status in statuses.items() if status in SERVING_STATUSES)
-        return [size for node_id in serving if (size := self.copy_size(shard_id, node_id)) is not None]
+        return [copy for node_id in serving if (copy := self.reported_copy(shard_id, node_id)) is not None]
 
     def node_size(self, node_id: int) -> SizeTotal:
         """The sum of the copies that a node owns, with any status. Deleted groups and leftover files do not count."""

@@ -100,4 +100,4 @@ def _count_bytes_since(group: GroupSize, since: int, now: int) -> int:
     """Returns the part of a group's bytes that belongs to the time from ``since`` on, if they have come evenly."""
     end = min(group.end, now)
     overlap = end - max(group.start, since)
-    return group.size.min_bytes * overlap // (end - group.start) if overlap > 0 else 0
+    return group.settled_bytes * overlap // (end - group.start) if overlap > 0 else 0

@@ -58,7 +58,7 @@ from etcdmeta.model.names import text_from_bytes, text_to_bytes
 from etcdmeta.model.plans import Move, MovePlan, PlanLimits
 from etcdmeta.model.shard_index import GroupPatterns
 from etcdmeta.model.size_page import SizePage
-from etcdmeta.model.size_record import SizeReport
+from etcdmeta.model.size_record import DiskReading, SizeReport
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.starts_record import DoubtReport, NodeStarts, Pulls
 from etcdmeta.model.states import NodeState, OwnerStatus
@@ -537,7 +537,9 @@ class RecordDecoder:
         return decode_record(model, row, ids)
 
     def size_page(self, row: Row) -> SizePage:
-        return SizePage(pb.SizeReport.FromString(row[0]))
+        report = pb.SizeReport.FromString(row[0])
+        disk = DiskReading(*(getattr(report, name) if report.HasField(name) else None for name in DiskReading._fields))
+        return SizePage(report.shards[:], report.sizes[:], dict(report.settled), disk)
 
     def named_id(self, row: Row) -> int:
         return pb.NameRef.FromString(row[0]).id

@@ -11,6 +11,7 @@ from etcdmeta.commands.group import choose_new_owners
 from etcdmeta.commands.node import all_nodes_have_rows
 from etcdmeta.model.names import format_policy, name_nodes, pluralize
 from etcdmeta.model.node_preferences import NodePreferences, Unmatched, count_owners_by_pool
+from etcdmeta.model.size_page import CopySize
 from etcdmeta.model.snapshot import PolicyView, Snapshot
 from etcdmeta.quoting import quote_arguments
 from etcdmeta.report.advice import Advice, find_target_nodes
@@ -73,8 +74,8 @@ def find_idle_nodes(snapshot: Snapshot, now: int, least_size: int = LEAST_SHARD_
     return list(filter(None, found))
 
 
-def _find_largest_copy(shards: list[list[int]]) -> int:
-    return max(chain(*shards), default=0)
+def _find_largest_copy(shards: list[list[CopySize]]) -> int:
+    return max((copy.bytes for copy in chain(*shards)), default=0)
 
 
 def _may_truncate(snapshot: Snapshot) -> bool:

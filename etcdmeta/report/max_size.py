@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from etcdmeta.model.max_size import PolicyUsage, add_up, find_oldest_time, measure_usage
+from collections.abc import Sequence
+
+from etcdmeta.model.max_size import GroupSize, PolicyUsage, add_up, find_oldest_time, measure_usage
 from etcdmeta.model.names import format_policy, format_size, pluralize
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.report.size_text import describe_total, format_size_cell
@@ -13,8 +15,9 @@ _NO_GRACE = "the nodes delete their files at once, without a grace period"
 
 def describe_usage(policy: PolicyView, now: int) -> str:
     """Returns ``uses 412 GiB of its max size of 500 GiB, back to 2026-11-09``, for a policy with a max size."""
-    size = measure_usage(policy, now).size
-    text = f"uses {format_size_cell(size.bytes, size.min_bytes)} of its max size of {format_size(policy.max_size)}"
+    usage = measure_usage(policy, now)
+    size = format_size_cell(usage.size.bytes, usage.size.min_bytes)
+    text = f"uses {size} of its max size of {format_size(policy.max_size)}{_describe_unsettled(usage)}"
     oldest = find_oldest_time(policy)
     return text if oldest is None else f"{text}, back to {format_period_start(oldest)}"
 
@@ -22,13 +25,13 @@ def describe_usage(policy: PolicyView, now: int) -> str:
 def needs_consent(policy: PolicyView, max_size: int, now: int) -> bool:
     """Whether a new max size, which may be 0, lets retention delete groups that it would keep otherwise.
 
-    A higher one does so if the policy is still too large, but no longer has more than twice that size.
+    A higher one does so if the policy is still too large, but its sizes no longer need a confirmation.
     """
     if not max_size or not policy.group_count():
         return False
     if not policy.max_size or max_size < policy.max_size:
         return True
-    before, after = measure_usage(policy, now), measure_usage(policy, now, max_size)
+    before, after = (measure_usage(policy, now, size).once_settled() for size in (policy.max_size, max_size))
     return before.is_implausible and not after.is_implausible and bool(after.find_excess())
 
 
@@ -58,17 +61,28 @@ def describe_excess(policy: PolicyView, usage: PolicyUsage) -> str:
 
 def _describe_groups(policy: PolicyView, usage: PolicyUsage, when: str) -> str:
     excess = usage.find_excess()
-    period = format_period(min(group.start for group in excess), excess[-1].end)
-    name, size = format_policy(policy.database.name, policy.name), describe_total(add_up(excess), "shard", "shards")
-    return (
-        f"{name} loses {len(excess):,} of its {pluralize(len(usage.groups), 'shard group')} {when} ({size}, {period})"
-    )
+    name, groups = format_policy(policy.database.name, policy.name), pluralize(len(usage.groups), "shard group")
+    return f"{name} loses {len(excess):,} of its {groups} {when} ({_describe_extent(excess)})"
+
+
+def _describe_extent(groups: Sequence[GroupSize]) -> str:
+    period = format_period(min(group.start for group in groups), groups[-1].end)
+    return f"{describe_total(add_up(groups), 'shard', 'shards')}, {period}"
+
+
+def _describe_unsettled(usage: PolicyUsage) -> str:
+    unsettled = usage.size.min_bytes - usage.settled_bytes
+    return f" ({format_size(unsettled)} not settled yet)" if unsettled else ""
 
 
 def _describe_size(usage: PolicyUsage) -> str:
     text = f"one copy of it is reported as {describe_total(usage.size, 'shard', 'shards')}"
+    text += _describe_unsettled(usage)
     if usage.is_implausible:
         text += ", more than twice the max size, so make sure that this is right"
+    if later := usage.once_settled().find_excess()[len(usage.find_excess()) :]:
+        groups = pluralize(len(later), "shard group")
+        text += f"; if that part stays, retention deletes {groups} for it later ({_describe_extent(later)})"
     if usage.size.unknown:
         text += "; more groups can be deleted when all sizes are known"
     return text

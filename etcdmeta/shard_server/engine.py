@@ -26,8 +26,8 @@ class Engine(ABC):
 
     **Entries may come twice, and in any order, with the same result.** So may the parts of an export.
 
-    The methods block, and each call may run in another thread. For one shard, `size` may run at any time, and `answer`
-    beside anything but `salvage` and `drop`. Its other calls never overlap.
+    The methods block, and each call may run in another thread. For one shard, `size` and `is_size_settled` may run at
+    any time, and `answer` beside anything but `salvage` and `drop`. Its other calls never overlap.
 
     Raise `ShardDamaged` if a shard's files are unreadable, and never return less instead. The node then stops serving
     the shard, and heals it. Its text is shown to operators, so it must not contain secrets. A full disk or a locked
@@ -102,4 +102,14 @@ class Engine(ABC):
 
         Keep it cheap, because it runs before and after each request. Look at the disk, and not at your own memory: a
         None is how the node notices lost files. `ShardServer` checks that with the id 0, which no shard has.
+
+        A max size deletes data by it. So leave out temporary files, and those that `salvage` has moved aside.
         """
+
+    def is_size_settled(self, shard_id: int) -> bool | None:  # noqa: ARG002 - overrides use it
+        """Returns False while `size` may still fall by itself, as until a compaction frees repeated entries. Optional.
+
+        Its growth then deletes no data for a max size, for up to a day. With True, the size counts at once. With None,
+        the engine cannot say, and growth after the end of the shard's group counts when it has lasted an hour.
+        """
+        return None

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from etcdmeta.agent.config import AgentConfig
+from etcdmeta.agent.disk_monitor import WatchedDisk
 from etcdmeta.agent.jobs import Job
 from etcdmeta.agent.tls import ServerCertificates
 from etcdmeta.callbacks import run_callback
@@ -86,6 +87,8 @@ class ShardServer(BaseNode):
         check_engine(engine)
         check_on_failure(on_failure)
         super().__init__(config, engine.folder, grace, times, shard_files, jobs=jobs)
+        if config.disk is None:
+            self._disk = WatchedDisk(engine.folder, has_all_shards=True)  # That is a rule of `Engine`.
         self._trusts_loopback = False  # Its program opens the HTTP port for metrics, and may never create an admin.
         self._on_failure = on_failure
         self._engine = CheckedEngine(engine, self._get_gate)

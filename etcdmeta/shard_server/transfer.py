@@ -14,6 +14,7 @@ from etcdmeta.dataplane.storage.sizes import LocalSizes
 from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.dataplane.wire.source_errors import blaming_source, is_link_failure
 from etcdmeta.errors import EtcdMetaError
+from etcdmeta.model.size_record import ShardSize
 from etcdmeta.replication import Destination
 from etcdmeta.shard_server.checked_engine import CheckedEngine
 from etcdmeta.shard_server.engine_calls import EngineCalls
@@ -64,7 +65,7 @@ class EntryTransfer(ShardTransfer):
     async def shards(self) -> set[int]:
         return await self._calls.run(Call("shards", None, Purpose.READ), self._engine.list_ids)
 
-    async def measure_shards(self) -> Mapping[int, int | None]:
+    async def measure_shards(self) -> Mapping[int, int | ShardSize | None]:
         return await self._calls.sizes.measure_all()
 
 

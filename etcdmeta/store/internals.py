@@ -17,6 +17,7 @@ from etcdmeta.consensus.base import Strategy
 from etcdmeta.consensus.leased_key import Fence
 from etcdmeta.errors import EtcdMetaError, InvalidInput, StoreClosed, Unavailable, WaitTimedOut
 from etcdmeta.model.epochs import KnownHistory, skip_ids
+from etcdmeta.model.size_record import DiskReading
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.storage_reports import ProblemReports
 from etcdmeta.records.keys import Keyspace
@@ -64,6 +65,8 @@ class StoreInternals:
     """The real time, for all that works with this store. An agent sets one that other nodes can correct."""
     find_agent: Callable[[int], NodeAgent | None] = _find_no_agent
     """Returns the agent of the node with this id, if this is its store."""
+    read_disk: Callable[[], DiskReading] = DiskReading
+    """Goes through the files of that agent's node, if it reports its disk. Blocks."""
     tokens: tuple[str, ...] = field(default=(), repr=False)
     """The nodes' tokens for all that works with this store and asks an agent itself."""
 

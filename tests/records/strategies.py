@@ -271,6 +271,9 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         page=ids,
         shards=st.lists(ids, max_size=3).map(tuple),
         sizes=st.lists(ids, max_size=3).map(tuple),
+        settled=st.dictionaries(ids, ids, max_size=3),
+        found_bytes=_optional(ids),
+        used_bytes=_optional(ids),
     ),
     NodeStarts: st.builds(
         NodeStarts,

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from typing import NamedTuple
 
 from etcdmeta.copies.copying import CopyJob, ShardTransfer
 from etcdmeta.copies.sharing import OnProgress, ShareJob, ShareResult
 from etcdmeta.errors import Refused, StoreClosed
+from etcdmeta.model.size_record import ShardSize
 from etcdmeta.replication.drop_confirmation import NO_SHARD
 from etcdmeta.replication.tickets import Destination, Ticket, require_trusted
 from etcdmeta.rpc.pb import node_pb2 as pb
@@ -99,12 +100,16 @@ class RemoteTransfer(ShardTransfer):
     async def shards(self) -> Collection[int]:
         return list((await self._run(pb.Task(list_shards=pb.Task.ListShards()))).shard_ids)
 
-    async def measure_shards(self) -> Mapping[int, int | None]:
+    async def measure_shards(self) -> Mapping[int, int | ShardSize | None]:
         result = await self._run(pb.Task(measure_shards=pb.Task.MeasureShards()))
         shard_ids, sizes = result.shard_ids, result.shard_bytes
         if len(sizes) != len(shard_ids):
             raise Refused(f"the database reports {len(sizes)} shard_bytes for {len(shard_ids)} shard_ids")
-        return {shard_id: None if size < 0 else size for shard_id, size in zip(shard_ids, sizes, strict=True)}
+        settled: Sequence[bool | None] = result.is_size_settled or [None] * len(sizes)
+        if len(settled) != len(shard_ids):
+            raise Refused(f"the database reports {len(settled)} is_size_settled for {len(shard_ids)} shard_ids")
+        answers = zip(shard_ids, sizes, settled, strict=True)
+        return {shard_id: None if size < 0 else ShardSize(size, is_settled) for shard_id, size, is_settled in answers}
 
     async def salvage(self, shard_id: int) -> None:
         await self._run(pb.Task(salvage=pb.Task.Salvage(shard_id=shard_id, ticket=self._make_own_ticket(shard_id))))

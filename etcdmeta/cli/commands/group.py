@@ -317,7 +317,8 @@ def _prepare_excess(
             policy_argument = quote_arguments(format_policy(database, policy.name))
             session.note(
                 f"nothing is deleted for the max size of {format_policy(database, policy.name)}, because it has more "
-                f"than twice that size; if that is right, name it: `etcdmeta group delete --expired {policy_argument}`",
+                "than twice that size, which the disks do not confirm; if that is right, name it: "
+                f"`etcdmeta group delete --expired {policy_argument}`",
                 level="warning",
             )
             yield None

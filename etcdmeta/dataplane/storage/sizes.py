@@ -8,10 +8,11 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Protocol, TypeVar
 
+from etcdmeta import clock
 from etcdmeta.dataplane.storage.calls import make_stopping_refusal, make_storage_threads, submit_call
 from etcdmeta.dataplane.times import DataPlaneTimes
 from etcdmeta.errors import ShardUnavailable
-from etcdmeta.model.size_record import to_size
+from etcdmeta.model.size_record import ShardSize, to_size
 from etcdmeta.threads import Threads
 
 log = logging.getLogger("etcdmeta.node")
@@ -20,6 +21,8 @@ T = TypeVar("T")
 
 _UNCHANGED_SHARDS_PER_LOOK = 50
 """A storage may compact by itself, so all shards are measured in turn. An idle node with many must stay idle."""
+_LONGEST_TURN_SECONDS = 600.0
+"""A look takes more if a turn would last longer. An outdated size must not pass for growth that has lasted an hour."""
 
 
 class SizedShards(Protocol):
@@ -32,6 +35,9 @@ class SizedShards(Protocol):
 
     def measure(self, shard_id: int) -> object:
         """Returns the size that the storage reports. `LocalSizes` checks it."""
+
+    def is_settled(self, shard_id: int) -> object:
+        """Returns the answer of the storage's ``is_size_settled``."""
 
 
 class LocalSizes:
@@ -54,9 +60,10 @@ class LocalSizes:
         self._is_closed = False
         self._is_slow = False
         """A call for `measure` has run out of time, and has not returned yet."""
-        self._sizes: dict[int, int | None] = {}
+        self._sizes: dict[int, ShardSize | None] = {}
         """It is replaced and never changed, because callers keep it."""
         self._next_in_turn: list[int] = []
+        self._looked_at = clock.monotonic()
         self._logged_faults: set[type] = set()
 
     def close(self) -> None:
@@ -86,7 +93,7 @@ class LocalSizes:
             return None
         return None if result.cancelled() else result.result()
 
-    async def measure_all(self) -> Mapping[int, int | None]:
+    async def measure_all(self) -> Mapping[int, ShardSize | None]:
         """See `ShardTransfer.measure_shards`. Raises `ShardUnavailable`."""
         return await self._submit(self._thread_for_all, self._look)
 
@@ -100,7 +107,7 @@ class LocalSizes:
 
     # --- In a thread
 
-    def _look(self) -> Mapping[int, int | None]:
+    def _look(self) -> Mapping[int, ShardSize | None]:
         try:
             self._require_disk()
             self._update()
@@ -120,16 +127,41 @@ class LocalSizes:
             gone = (due | self._sizes.keys()) - listed
             due |= listed.difference(self._sizes)
             self._next_in_turn = sorted(listed)
-        due |= self._sizes.keys() & self._next_in_turn[-_UNCHANGED_SHARDS_PER_LOOK:]
-        del self._next_in_turn[-_UNCHANGED_SHARDS_PER_LOOK:]
+        last, self._looked_at = self._looked_at, clock.monotonic()
+        count = max(
+            _UNCHANGED_SHARDS_PER_LOOK, int(len(self._sizes) * (self._looked_at - last) / _LONGEST_TURN_SECONDS)
+        )
+        due |= self._sizes.keys() & self._next_in_turn[-count:]
+        del self._next_in_turn[-count:]
 
-        measured = {shard_id: self._ask_storage(shard_id) for shard_id in due - gone if not self._is_closed}
+        measured = {shard_id: self._ask_for_report(shard_id) for shard_id in due - gone if not self._is_closed}
         if self._is_closed:
             raise make_stopping_refusal()
         if gone or not measured.items() <= self._sizes.items():
             self._sizes = self._sizes | measured
             for shard_id in gone:
                 self._sizes.pop(shard_id, None)
+
+    def _ask_for_report(self, shard_id: int) -> ShardSize | None:
+        """Asks on both sides of the size, because a write may come just before it, and a compaction just after."""
+        was_settled = self._ask_if_settled(shard_id)
+        if (size := self._ask_storage(shard_id)) is None:
+            return None
+        return ShardSize(size, was_settled and self._ask_if_settled(shard_id))
+
+    def _ask_if_settled(self, shard_id: int) -> bool | None:
+        """A fault counts as False, which keeps the data for longest."""
+        try:
+            answer = self._shards.is_settled(shard_id)
+            if answer not in (True, False, None):
+                raise TypeError(f"it has returned an object of the type {type(answer).__name__}, and not a bool")
+        except FileNotFoundError:
+            return False
+        except BaseException as error:
+            if self._is_new_fault(error):
+                log.warning("shard %d counts as not settled: is_size_settled() has failed", shard_id, exc_info=error)
+            return False
+        return None if answer is None else bool(answer)
 
     def _ask_storage(self, shard_id: int) -> int | None:
         try:

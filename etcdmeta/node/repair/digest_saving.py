@@ -11,6 +11,7 @@ from etcdmeta import clock
 from etcdmeta.errors import EtcdMetaError, RecordUnreadable
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.size_record import ShardSize
 from etcdmeta.model.states import OwnerStatus
 from etcdmeta.node.data.windows import Windows
 from etcdmeta.node.storage.rests import rest_after_step
@@ -79,11 +80,12 @@ class DigestSaver:
         await self._shards.digests.write_file()
         return is_unfinished
 
-    def _find_shards(self, sizes: Mapping[int, int | None]) -> dict[int, Windows]:
+    def _find_shards(self, sizes: Mapping[int, ShardSize | None]) -> dict[int, Windows]:
         """Returns the shards that may need digests, the newest first."""
         found = {}
         for shard_id in sorted(sizes, reverse=True):
-            size, known = sizes[shard_id], self._shards.digests.saved.find(shard_id)
+            measured, known = sizes[shard_id], self._shards.digests.saved.find(shard_id)
+            size = None if measured is None else measured.bytes
             if size is None and known is None:
                 size = self._estimate_bytes(shard_id)
             is_small = size is not None and size < MIN_SHARD_BYTES

@@ -14,6 +14,7 @@ from etcdmeta.dataplane.wire.source_errors import blaming_source, is_link_failur
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.files_after_restore_rules import find_owner
+from etcdmeta.model.size_record import ShardSize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.data.pages import count_text_bytes
 from etcdmeta.node.data.windows import ALL_TIMES
@@ -66,7 +67,7 @@ class RowTransfer(ShardTransfer):
     def can_measure_shards(self) -> bool:
         return self._shards.can_measure
 
-    async def measure_shards(self) -> Mapping[int, int | None]:
+    async def measure_shards(self) -> Mapping[int, int | ShardSize | None]:
         return await self._shards.sizes.measure_all()
 
     async def drop(self, shard_id: int) -> None:

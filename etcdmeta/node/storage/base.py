@@ -25,8 +25,8 @@ class BaseStorage(ABC):
     """Keeps the rows of shards on one machine. Derive from `ColumnStorage` or `ShardStorage`.
 
     The methods may block. The node calls them in threads of its own, and any call may come in another thread. Calls for
-    the same shard never overlap. Calls for different shards do. `shards`, `shard_bytes`, `answer_query` and
-    `list_series` may come at any time.
+    the same shard never overlap. Calls for different shards do. `shards`, `shard_bytes`, `is_size_settled`,
+    `answer_query` and `list_series` may come at any time.
 
     Raise `ShardDamaged` if the files of a shard are missing or unreadable. Its text is shown to operators. The node
     then copies the shard anew, or builds it again from its valid rows. Raise `PointsRefused` for rows that no node
@@ -59,10 +59,22 @@ class BaseStorage(ABC):
     # --- Optional methods
 
     def shard_bytes(self, shard_id: int) -> int | None:  # noqa: ARG002 - overrides use it
-        """Return the bytes that the shard's files take on the disk, without those set aside. Screens and plans use it.
+        """Return the bytes that the shard's own data takes on the disk. Screens, plans and a max size use it.
+
+        Leave out temporary files, those that were set aside, and any that you have not written.
 
         Be quick, and read no rows. This overlaps all other calls, even `drop`. None, or any exception, only means that
         the size is unknown. For many small files, count their blocks (``st_blocks * 512``), but at least their length.
+        """
+        return None
+
+    def is_size_settled(self, shard_id: int) -> bool | None:  # noqa: ARG002 - overrides use it
+        """Return False while `shard_bytes` may still fall by itself, as until a compaction frees overwritten values.
+
+        Its growth then deletes no data for a max size, for up to a day. With True, the size counts at once. With None,
+        you cannot say, and growth after the end of the shard's group counts when it has lasted an hour.
+
+        Be as quick as `shard_bytes`. This overlaps all other calls, too.
         """
         return None
 

@@ -101,6 +101,9 @@ class ShardCatalog:
     def measure(self, shard_id: int) -> object:
         return self.storage.shard_bytes(shard_id)
 
+    def is_settled(self, shard_id: int) -> object:
+        return self.storage.is_size_settled(shard_id)
+
     def find_unopened(self) -> set[int]:
         """Returns the shards that have files, and that this process has not opened yet."""
         return {shard_id for shard_id in self.list_ids() if not self.peek(shard_id).files.is_open}

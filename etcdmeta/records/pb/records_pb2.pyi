@@ -400,12 +400,25 @@ class LeftoverBatch(_message.Message):
     def __init__(self, delete_at: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ..., gave_intact_rows: _Optional[bool] = ...) -> None: ...
 
 class SizeReport(_message.Message):
-    __slots__ = ("shards", "sizes")
+    __slots__ = ("shards", "sizes", "settled", "found_bytes", "used_bytes")
+    class SettledEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     SIZES_FIELD_NUMBER: _ClassVar[int]
+    SETTLED_FIELD_NUMBER: _ClassVar[int]
+    FOUND_BYTES_FIELD_NUMBER: _ClassVar[int]
+    USED_BYTES_FIELD_NUMBER: _ClassVar[int]
     shards: _containers.RepeatedScalarFieldContainer[int]
     sizes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, shards: _Optional[_Iterable[int]] = ..., sizes: _Optional[_Iterable[int]] = ...) -> None: ...
+    settled: _containers.ScalarMap[int, int]
+    found_bytes: int
+    used_bytes: int
+    def __init__(self, shards: _Optional[_Iterable[int]] = ..., sizes: _Optional[_Iterable[int]] = ..., settled: _Optional[_Mapping[int, int]] = ..., found_bytes: _Optional[int] = ..., used_bytes: _Optional[int] = ...) -> None: ...
 
 class User(_message.Message):
     __slots__ = ("id", "name", "admin")

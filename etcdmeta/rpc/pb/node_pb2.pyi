@@ -377,7 +377,7 @@ class ReportProgressResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class FinishTaskRequest(_message.Message):
-    __slots__ = ("cluster", "task_id", "succeeded", "error", "shard_ids", "differences", "shard_bytes")
+    __slots__ = ("cluster", "task_id", "succeeded", "error", "shard_ids", "differences", "shard_bytes", "is_size_settled")
     class Difference(_message.Message):
         __slots__ = ("node_id", "sent_rows", "withheld_rows")
         NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -394,6 +394,7 @@ class FinishTaskRequest(_message.Message):
     SHARD_IDS_FIELD_NUMBER: _ClassVar[int]
     DIFFERENCES_FIELD_NUMBER: _ClassVar[int]
     SHARD_BYTES_FIELD_NUMBER: _ClassVar[int]
+    IS_SIZE_SETTLED_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     task_id: int
     succeeded: bool
@@ -401,7 +402,8 @@ class FinishTaskRequest(_message.Message):
     shard_ids: _containers.RepeatedScalarFieldContainer[int]
     differences: _containers.RepeatedCompositeFieldContainer[FinishTaskRequest.Difference]
     shard_bytes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, cluster: _Optional[str] = ..., task_id: _Optional[int] = ..., succeeded: _Optional[bool] = ..., error: _Optional[str] = ..., shard_ids: _Optional[_Iterable[int]] = ..., differences: _Optional[_Iterable[_Union[FinishTaskRequest.Difference, _Mapping]]] = ..., shard_bytes: _Optional[_Iterable[int]] = ...) -> None: ...
+    is_size_settled: _containers.RepeatedScalarFieldContainer[bool]
+    def __init__(self, cluster: _Optional[str] = ..., task_id: _Optional[int] = ..., succeeded: _Optional[bool] = ..., error: _Optional[str] = ..., shard_ids: _Optional[_Iterable[int]] = ..., differences: _Optional[_Iterable[_Union[FinishTaskRequest.Difference, _Mapping]]] = ..., shard_bytes: _Optional[_Iterable[int]] = ..., is_size_settled: _Optional[_Iterable[bool]] = ...) -> None: ...
 
 class FinishTaskResponse(_message.Message):
     __slots__ = ()
