@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from etcdmeta.copies.times import CopyTimes
+from etcdmeta.errors import RecordUnreadable
 from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.size_record import ShardSize
 from etcdmeta.model.snapshot import Snapshot
@@ -76,7 +77,11 @@ class SettledSizes:
         return min((copy.settled_bytes for copy in others), default=0)
 
     def _choose_wait(self, snapshot: Snapshot, shard_id: int, size: ShardSize, now: int) -> float:
-        if (found := find_live_shard(snapshot, shard_id)) is None:
+        try:
+            found = find_live_shard(snapshot, shard_id)
+        except RecordUnreadable:  # The store reports it, and it must not hold up the other sizes.
+            return self._times.longest_settling
+        if found is None:
             return 0  # Nothing counts these files.
         if size.is_settled is not None:
             return self._times.longest_settling

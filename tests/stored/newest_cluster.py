@@ -85,7 +85,8 @@ def fill_newest_cluster(store):
     _restore(store)
     _verify_shards(store)
     _list_leftovers(store)
-    store.execute(ReportSizes(node_id=1, epoch=store.snapshot().position.epoch, pages=(0,), shards=(1,), sizes=(9,)))
+    epoch = store.snapshot().position.epoch
+    store.execute(*ReportSizes.split(1, epoch, [0], {1: 9}, settled={1: 5}, found_bytes=10, used_bytes=20))
     _write_directly(store)
 
 

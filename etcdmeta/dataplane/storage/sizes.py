@@ -128,9 +128,8 @@ class LocalSizes:
             due |= listed.difference(self._sizes)
             self._next_in_turn = sorted(listed)
         last, self._looked_at = self._looked_at, clock.monotonic()
-        count = max(
-            _UNCHANGED_SHARDS_PER_LOOK, int(len(self._sizes) * (self._looked_at - last) / _LONGEST_TURN_SECONDS)
-        )
+        part_of_turn = (self._looked_at - last) / _LONGEST_TURN_SECONDS
+        count = max(_UNCHANGED_SHARDS_PER_LOOK, int(part_of_turn * len(self._sizes)))
         due |= self._sizes.keys() & self._next_in_turn[-count:]
         del self._next_in_turn[-count:]
 
