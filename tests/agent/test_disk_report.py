@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from etcdmeta.agent import Agent, AgentConfig, disk_space
-from etcdmeta.agent.disk_monitor import SETTLE_SECONDS, DiskMonitor, WatchedDisk, is_disk_report_on
+from etcdmeta.agent.disk_monitor import SETTLE_SECONDS, DiskMonitor, WatchedDisk, is_disk_report_on, read_disk
 from etcdmeta.agent.disk_space import FolderWalk, read_space
 from etcdmeta.agent.disk_watch import DiskWatch
 from etcdmeta.agent.times import AgentTimes
@@ -202,6 +202,16 @@ def test_a_walk_counts_each_block_once_and_follows_no_link(disk, tmp_path):
     while not walk.is_finished:
         walk.step()
     assert walk.total_bytes == size
+
+
+@pytest.mark.parametrize("has_all_shards", [True, False])
+def test_the_files_limit_the_sizes_only_if_no_shard_can_be_elsewhere(disk, has_all_shards):
+    size, watched = disk.write("7", 8), WatchedDisk(disk.folder, has_all_shards)
+    (disk.folder.parent / "snapshot").hardlink_to(disk.folder / "7")
+    assert read_disk(watched, Mock()) == (size, size if has_all_shards else disk.used * BLOCK)
+    (disk.folder / "8").symlink_to("..")
+    assert read_disk(watched, Mock()).used_bytes == disk.used * BLOCK
+    assert read_disk(watched._replace(folder=disk.folder / "missing"), Mock()) == (None, None)
 
 
 def test_the_size_of_the_files_follows_a_large_change_and_never_exceeds_the_used_space(disk, scene):

@@ -14,9 +14,11 @@ from etcdmeta.commands.max_size import ExpireBySize
 from etcdmeta.commands.max_size_notices import warn_of_max_sizes
 from etcdmeta.commands.policy import AlterPolicy, CreatePolicy
 from etcdmeta.commands.shard import FailOwner
+from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.errors import ClusterHeld, RecordUnreadable
 from etcdmeta.model.damage import DELETED_FOR_SIZE
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, WEEK, Duration
+from etcdmeta.model.entities import DiskUsage, Liveness
 from etcdmeta.model.expiry import count_overdue_groups
 from etcdmeta.model.health import ShardStatusBuilder
 from etcdmeta.model.max_size import measure_usage
@@ -25,7 +27,7 @@ from etcdmeta.model.times import MAX_TIME
 from etcdmeta.records import keys
 from etcdmeta.records.transaction import Put
 from etcdmeta.report.hold_notices import describe_release
-from etcdmeta.report.max_size import describe_new_max_size, describe_usage
+from etcdmeta.report.max_size import describe_new_max_size, describe_usage, needs_consent
 from etcdmeta.report.shard_advice import advise_on_shard
 from tests.commands.conftest import MONDAY, SimulatedCluster
 from tests.commands.test_shard_size import report, span
@@ -157,6 +159,95 @@ def test_a_thousand_times_the_sizes_delete_nothing_until_an_operator_confirms_it
 def test_a_confirmation_deletes_only_the_groups_that_it_has_shown_and_that_are_still_in_excess():
     cluster = make_cluster(500, 500, 500, 500, 500)
     assert expire(cluster, force=True, group_ids=(1, 2, 4)) == [1, 2]
+
+
+# --- Settled sizes, and the disks
+
+
+def report_again(cluster, node_id, settled=None, disk=None):
+    """Repeats a node's sizes. ``settled`` is by shard id, and ``disk`` is what its files take."""
+    sizes, epoch = cluster.snapshot.copy_sizes(node_id), cluster.snapshot.position.epoch
+    cluster.run(*ReportSizes.split(node_id, epoch, [0], sizes, settled=settled, found_bytes=disk, used_bytes=disk))
+
+
+def fill_disk(cluster, node_id, per_cent):
+    disk = DiskUsage(used_bytes=per_cent, free_bytes=100 - per_cent)
+    cluster.put(keys.liveness(node_id), Liveness(node_id=node_id, instance=1, since=1, disk=disk))
+
+
+def make_resent(*sizes, settled):
+    cluster = make_cluster(*sizes)
+    for node_id in (1, 2):
+        report_again(cluster, node_id, dict(enumerate(settled, start=1)))
+    return cluster
+
+
+@pytest.mark.parametrize(("settled", "deleted"), [((200,) * 5, []), ((200, 200, 200, 200, 201), [1])])
+def test_only_settled_sizes_delete_groups_or_stop_retention(settled, deleted):
+    cluster = make_resent(*[450] * 5, settled=settled)
+    usage = describe_usage(cluster.snapshot.policy("metrics"), cluster.now)
+    assert "uses 2.2 KiB of its max size of 1000 B (1.2 KiB not settled yet)" in usage
+    assert (warn(cluster), expire(cluster)) == ([], deleted)
+
+
+def test_only_the_full_disk_of_an_owner_does_not_wait_and_the_policy_then_just_fits():
+    cluster = make_resent(300, 300, 300, 300, settled=(150,) * 4)
+    (stranger,) = cluster.add_nodes(1)
+    fill_disk(cluster, stranger, 99)
+    fill_disk(cluster, 1, 90)
+    assert expire(cluster) == []
+    fill_disk(cluster, 1, 91)
+    assert expire(cluster) == [1]
+
+
+def test_a_new_max_size_shows_what_goes_when_the_sizes_settle():
+    cluster = make_resent(400, 400, 400, 400, settled=(400, 400, 0, 0))
+    cluster.alter_policy(max_size=0)
+    policy = cluster.snapshot.policy("metrics")
+    question = describe_new_max_size(policy, measure_usage(policy, cluster.now, LIMIT))
+    assert "no shard group of metrics.autogen is deleted now" in question
+    assert "if that part stays, retention deletes 2 shard groups for it later (800 B, 2026-11-23" in question
+    cluster.alter_policy(max_size=500)
+    assert needs_consent(cluster.snapshot.policy("metrics"), LIMIT, cluster.now)  # Until then, it would be stopped.
+
+
+@pytest.mark.parametrize(
+    ("disks", "deleted", "doubted"),
+    [
+        ((2100, 2100), [1, 2, 3, 4], ""),
+        ((2000, 9000), [1, 2, 3, 4], ""),
+        ((1999, 9000), [], "n1"),
+        ((2100, None), [], "n2"),
+    ],
+)
+def test_above_twice_the_max_size_the_disks_must_confirm_the_sum(disks, deleted, doubted):
+    cluster = make_cluster(*[300] * 7)
+    for node_id, disk in enumerate(disks, start=1):
+        report_again(cluster, node_id, disk=disk)
+    assert expire(cluster) == deleted
+    assert [f"no disk confirms the sizes of {doubted};" in warning for warning in warn(cluster)] == [True] * bool(
+        doubted
+    )
+
+
+@pytest.mark.parametrize(("disks", "deleted"), [((600, 600), [1]), ((599, 600), [1]), ((599, 599), [])])
+def test_sizes_that_far_exceed_the_disk_do_not_count_even_on_a_full_one(disks, deleted):
+    cluster = make_cluster(400, 400, 400)
+    for node_id, disk in enumerate(disks, start=1):
+        report_again(cluster, node_id, disk=disk)
+        fill_disk(cluster, node_id, 95)
+    found = [warning for warning in warn(cluster) if "n1 reports 1.2 KiB, but has only 599 B on its disk" in warning]
+    assert len(found) == (599 in disks)
+    assert expire(cluster, force=True) == deleted
+
+
+def test_the_newest_page_has_the_reading_of_the_disk():
+    cluster = make_cluster(400, 400, 400, replicas=1)
+    epoch = cluster.snapshot.position.epoch
+    cluster.run(*ReportSizes.split(1, epoch, [1], {5000: 1}, found_bytes=1, used_bytes=1))
+    assert expire(cluster) == []
+    report_again(cluster, 1, disk=1201)
+    assert expire(cluster) == [1]
 
 
 # --- Groups that do not count in full
@@ -392,6 +483,20 @@ def test_a_longer_duration_is_told_that_the_max_size_still_deletes(duration, is_
     cluster.alter_policy(duration=Duration(WEEK))
     notices = alter(cluster, duration=Duration(duration))
     assert ["still deletes" in notice and "--max-size off`" in notice for notice in notices] == [True] * is_told
+
+
+def test_a_shard_size_that_is_too_large_for_the_max_size_is_named_at_once():
+    def is_named(notices):
+        return any("too large for its max size" in notice and "--shard-size off`" in notice for notice in notices)
+
+    cluster = make_cluster(1)
+    assert not is_named(alter(cluster, shard_size="100B"))
+    assert is_named(alter(cluster, shards_per_group=2))
+    assert not is_named(alter(cluster, max_size="2000B"))
+    assert is_named(alter(cluster, shard_size="101B"))
+    assert is_named(alter(cluster, max_size="2001B"))
+    sizes = {"max_size": "2MiB", "shard_size": "1GiB"}
+    assert is_named(cluster.run(CreatePolicy(database="metrics", name="p", duration=Duration(0), **sizes)).notices)
 
 
 def test_a_policy_that_waits_for_the_next_pass_has_no_warning_but_one_that_stays_above_has():

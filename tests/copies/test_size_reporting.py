@@ -1,6 +1,8 @@
 """What a node reports about its sizes, and when it stays quiet. On real etcd, through an agent."""
 
 import logging
+from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,7 +13,8 @@ from etcdmeta.commands.cluster import SetReadOnly
 from etcdmeta.commands.sizes import ReportSizes
 from etcdmeta.consensus.agent import AgentStrategy
 from etcdmeta.copies.size_reporting import SizeReporting
-from etcdmeta.model.size_record import MAX_NUMBER
+from etcdmeta.model.counted_sizes import check_disk
+from etcdmeta.model.size_record import MAX_NUMBER, DiskReading, ShardSize
 from etcdmeta.testing.stores import serve_agent
 from tests.agent.certs import Authority, write
 from tests.copies.test_refused_commands import rig
@@ -66,6 +69,33 @@ def test_an_idle_node_commits_nothing_even_after_a_restart(rig, node):
     node.stop()
     Disk(node, disk.sizes).wait_for_looks()
     assert count_reports(rig) == 1
+
+
+def test_a_size_that_settles_is_reported_although_it_is_the_same(node):
+    def wait_for_settled(expected):
+        wait_until(lambda: [node.store.latest().reported_copy(i, 1).settled_bytes for i in (1, 2)] == expected)
+
+    disk = Disk(node, {1: ShardSize(100, is_settled=False), 2: 50})
+    disk.wait_for_report({1: 100, 2: 50, 3: 0})
+    wait_for_settled([0, 0])
+    disk.sizes[1] = ShardSize(100, is_settled=True)
+    wait_for_settled([100, 0])
+    node.stop()
+    node.start(times=replace(quick_size_times(), lasting_growth=0.1))
+    wait_for_settled([100, 50])
+
+
+def test_a_reading_of_the_disk_that_refutes_the_sizes_is_repeated(rig, node, monkeypatch):
+    """It may have come before the file system counted the blocks."""
+    readings = [DiskReading(10, 10)]
+    monkeypatch.setattr(node.store.internal, "find_agent", lambda _: SimpleNamespace(fence=None))
+    monkeypatch.setattr(node.store.internal, "read_disk", lambda: readings[-1])
+    disk = Disk(node, {1: ShardSize(100, is_settled=True)})
+    disk.wait_for_report({1: 100, 2: 0, 3: 0})
+    disk.wait_for_looks()
+    assert (check_disk(node.store.latest(), 1).is_believed, count_reports(rig)) == (False, 1)
+    readings.append(DiskReading(100, 100))
+    wait_until(lambda: not check_disk(node.store.latest(), 1).unconfirmed_bytes)
 
 
 @pytest.mark.long

@@ -63,10 +63,12 @@ def test_damage_that_is_found_during_a_salvage_is_not_forgotten(etcd_store, owne
 def test_the_agent_commits_the_sizes_that_a_node_has_measured(etcd_store, owner, caplog):
     call, floor = owner
     stream = call("WatchTasks", floor=floor, can_measure=True)
-    for sizes in ([5], [4096, -1, 0]):
+    for sizes, settled in (([5], []), ([5, 5, 5], [True]), ([4096, -1, 0], [False, True, True])):
         task = next_task(stream, "measure_shards")
-        call("FinishTask", task_id=task.id, succeeded=True, shard_ids=[1, 8, 9], shard_bytes=sizes)
+        answer = {"shard_ids": [1, 8, 9], "shard_bytes": sizes, "is_size_settled": settled}
+        call("FinishTask", task_id=task.id, succeeded=True, **answer)
     assert etcd_store.wait_for(lambda snapshot: snapshot.copy_sizes(1)) == {1: 4096, 9: 0}
+    assert etcd_store.latest().reported_copy(1, 1).settled_bytes == 0
     assert "1 shard_bytes for 3 shard_ids" in caplog.text
 
 

@@ -8,7 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from etcdmeta.agent.disk_space import measure_file
+from etcdmeta.dataplane.storage import sizes as sizes_module
 from etcdmeta.errors import ShardUnavailable
+from etcdmeta.model.size_record import ShardSize
 from etcdmeta.node import Row, Selection
 from etcdmeta.node.data.batches import from_rows
 from etcdmeta.node.storage.shards import LocalShards
@@ -120,7 +122,7 @@ def test_a_measurement_that_hangs_delays_no_write(tmp_path):
     run(storage, scenario, times=times)
 
 
-def test_changed_shards_are_measured_at_once_and_the_others_in_turn(tmp_path):
+def test_changed_shards_are_measured_at_once_and_the_others_in_turn(tmp_path, monkeypatch):
     storage, asked = MeasuredStorage(tmp_path), []
     storage.rows = {shard_id: {} for shard_id in range(1, 1001)}
 
@@ -132,12 +134,41 @@ def test_changed_shards_are_measured_at_once_and_the_others_in_turn(tmp_path):
         await shards.drop(3)
         storage.rows[4].clear()
         sizes = await shards.sizes.measure_all()
-        assert (sizes[2], 3 in sizes, sizes[4]) == (1, False, 1)
+        assert (sizes[2].bytes, 3 in sizes, sizes[4].bytes) == (1, False, 1)
         assert len(asked) < 100
-        while (await shards.sizes.measure_all())[4]:
+        while (await shards.sizes.measure_all())[4].bytes:
             pass
+        seconds[0] += 600
+        await shards.sizes.measure_all()
+        seconds[0] += 600
+        asked.clear()
+        await shards.sizes.measure_all()
+        assert len(asked) == 999
 
+    seconds = [0]
+    monkeypatch.setattr(sizes_module, "clock", SimpleNamespace(monotonic=lambda: seconds[0]))
     run(storage, scenario)
+
+
+@pytest.mark.parametrize(
+    ("answers", "expected", "is_logged"),
+    [
+        ([True, True], True, False),
+        ([True, False], False, False),
+        ([False, True], False, False),
+        ([None], None, False),
+        (["yes"], False, True),
+        ([], False, True),
+    ],
+    ids=["settled", "a write came first", "a compaction has followed", "cannot say", "no bool", "it fails"],
+)
+def test_a_size_is_settled_if_the_storage_says_so_before_and_after_it(tmp_path, caplog, answers, expected, is_logged):
+    async def scenario(shards):
+        assert await shards.sizes.measure_all() == {1: ShardSize(1, expected)}
+
+    waiting = list(answers)
+    run(type("Saying", (MeasuredStorage,), {"is_size_settled": lambda *_: waiting.pop(0)})(tmp_path), scenario)
+    assert ("is_size_settled() has failed" in caplog.text) == is_logged
 
 
 def test_a_missing_disk_does_not_look_empty(tmp_path):
@@ -151,6 +182,6 @@ def test_a_missing_disk_does_not_look_empty(tmp_path):
         problems.append(ShardUnavailable("the disk is missing"))
         with pytest.raises(ShardUnavailable):
             await shards.sizes.measure_all()
-        assert await shards.sizes.measure_all() == {1: 1}
+        assert await shards.sizes.measure_all() == {1: ShardSize(1, is_settled=None)}
 
     run(MeasuredStorage(tmp_path), scenario, require_disk=require_disk)
