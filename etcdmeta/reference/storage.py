@@ -116,6 +116,10 @@ class Storage(ShardStorage):
         except FileNotFoundError:
             return 0
 
+    def is_size_settled(self, shard_id: int) -> bool:  # noqa: ARG002 - the same for all shards
+        """SQLite overwrites a value in its place."""
+        return True
+
     def drop(self, shard_id: int) -> None:
         path = self._path(shard_id)
         self._wipes.pop(shard_id, None)

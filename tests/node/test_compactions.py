@@ -55,6 +55,21 @@ def test_endless_work_and_failures_hold_up_neither_writes_nor_other_shards(rig):
     node.storage.wait_for_steps(first.id, second.id)
 
 
+def test_a_shard_whose_size_is_not_settled_need_not_wait_for_its_turn(rig, monkeypatch):
+    class Waiting(Endless):
+        def take_compaction_step(self, shard_id):
+            return not super().take_compaction_step(shard_id)
+
+        def is_size_settled(self, _shard_id):
+            return False
+
+    monkeypatch.setattr("etcdmeta.node.storage.compactions._IDLE_SHARDS_PER_ROUND", 0)
+    (node,) = rig.start_nodes(1, storage=Waiting)
+    shard = rig.create_shard(replicas=1, points=1)
+    for _ in range(4):
+        node.storage.wait_for_steps(shard.id)
+
+
 def test_a_shard_is_left_alone_while_it_has_deleted_rows(rig):
     class Unerasing(Endless):
         def erase_rows(self, _shard_id, _keys):

@@ -7,7 +7,6 @@ from pathlib import Path
 import duckdb
 import polars
 import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -202,56 +201,6 @@ def test_compaction_bounds_the_files_their_overlap_and_its_own_work(tmp_path, lo
     assert all(sum(other.first_time <= file.first_time < other.last_time for other in large) <= 6 for file in large)
     assert sum(file.memory_bytes for file in seen) <= 7 * sent_bytes
     assert read(storage) == sorted(model.values())
-
-
-def make_rows(keys, version):
-    """``keys`` are pairs of a time and the number of a series."""
-    return [row(time, f"cpu,host={number}", version=version, is_checked=False) for time, number in keys]
-
-
-REWRITES = {
-    "one time": [(0, number) for number in range(1500)],
-    "a few times": [(time, number) for number in range(500) for time in (0, 1, 50)],
-    "a long range": [(time, number) for number in range(5) for time in range(300)],
-}
-
-
-@pytest.mark.parametrize("pattern", [name if name == "a few times" else soak(name) for name in REWRITES])
-@pytest.mark.parametrize("is_shuffled", [soak(False), True])
-@pytest.mark.long
-def test_overwritten_rows_take_bounded_space_and_work(tmp_path, rng, pattern, is_shuffled):
-    storage, keys, seen, rounds = make_storage(tmp_path, 20_000), REWRITES[pattern], set(), 8
-    for version in range(rounds):
-        rows = make_rows(rng.sample(keys, len(keys)) if is_shuffled else keys, version)
-        for start in range(0, len(rows), 300):
-            write(storage, rows[start : start + 300])
-            seen.update(listed_files(storage))
-    assert sum(pq.read_metadata(path).num_rows for path in data_files(storage)) <= 3 * len(keys)
-    assert sum(file.memory_bytes for file in seen) <= 5 * rounds * from_rows(rows).nbytes
-    assert read(storage) == sorted(rows)
-
-
-def test_a_purge_keeps_the_rows_that_win(tmp_path):
-    storage = make_storage(tmp_path, 20_000)
-    others = make_rows([(0, number) for number in range(200)], version=1)
-    winners = [row(0, "a", version=2), row(0, "b", value="2i"), row(0, "c"), row(0, "only here")]
-    write(storage, [*winners, *others])
-    (first,) = data_files(storage)
-    for _ in range(4):
-        write(storage, [row(0, "a", value="9i"), row(0, "b"), row(0, "c", is_checked=False), *others])
-    assert not first.exists()
-    assert read(storage) == sorted([*winners, *others])
-
-
-@pytest.mark.long
-def test_many_series_are_neither_rewritten_nor_read_again_and_again(tmp_path, monkeypatch):
-    storage, decoded, decode = make_storage(tmp_path, 20_000), [], ShardFolder.read
-    monkeypatch.setattr(ShardFolder, "read", lambda folder, file: decoded.append(file) or decode(folder, file))
-    for time in range(6):
-        for start in range(0, 1000, 200):
-            write(storage, make_rows([(time, start + number) for number in range(200)], version=1))
-    assert [int(path.name[:8]) for path in data_files(storage)] == list(range(1, 31))
-    assert len(decoded) <= 5
 
 
 def test_a_sequential_scan_decodes_each_file_once(tmp_path, monkeypatch):

@@ -395,7 +395,7 @@ def test_the_plans_leave_few_blocks_and_rewrite_a_row_only_a_few_times(load):
             blocks = [block for block in blocks if block not in merge.inputs]
             start, end = min(each.first_time for each in merge.files), max(each.last_time for each in merge.files) + 1
             count = math.ceil(sum(block.memory_bytes for block in merge.inputs) / merge.block_bytes)
-            borders = {start + (end - start) * part // count for part in range(count + 1)} | {merge.late_before or end}
+            borders = {start + (end - start) * part // count for part in range(count + 1)} | {*merge.borders}
             for first, following in pairwise(sorted(borders)):
                 size = _estimate_bytes_from(merge.files, first) - _estimate_bytes_from(merge.files, following)
                 blocks.append(make_block(size, first, following - 1))
@@ -454,13 +454,12 @@ def test_a_shard_without_writes_gets_its_last_files_into_a_block(uncompacted, mo
     assert block.files == listed_files(uncompacted)
 
 
-def test_a_small_shard_keeps_the_format_of_older_releases(tmp_path, monkeypatch):
+def test_a_small_shard_gets_no_block(tmp_path, monkeypatch):
     monkeypatch.setattr(QUIET_SECONDS, 0)
     storage = make_storage(tmp_path)
     write_in_files(storage, FEW_ROWS)
-    before = contents(tmp_path)
-    assert not storage.take_compaction_step(SHARD)
-    assert contents(tmp_path) == before
+    assert not compact(storage)
+    assert (len(data_files(storage)), listed_blocks(storage)) == (1, ())
 
 
 # --- What happens meanwhile

@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 
 from etcdmeta import clock
 from etcdmeta.dataplane.storage.calls import StorageCalls
@@ -22,6 +23,15 @@ from etcdmeta.throttle import Throttle
 
 _IDLE_SHARDS_PER_ROUND = 20
 """So many are asked again although their rows have not changed. They may have lacked room, or have lost an index."""
+_PAUSE_SECONDS = 120.0
+"""For so long after its last change, a shard whose size is not settled is asked in each round. It may await a pause."""
+
+
+class _Wait(NamedTuple):
+    """With this count of changes, a shard is asked in each round until this time."""
+
+    changes: int
+    until: float
 
 
 class LocalCompactions:
@@ -34,6 +44,7 @@ class LocalCompactions:
         self._times = times
         self._finished_at: dict[int, int] = {}
         """The shards that had nothing left to do, with their count of changes then, in the order of asking."""
+        self._unsettled: dict[int, _Wait] = {}
         self._failed: dict[int, Throttle] = {}
         """An error may come at the end of long work, and again at each try."""
 
@@ -74,6 +85,7 @@ class LocalCompactions:
         unchanged = [shard_id for shard_id, count in self._finished_at.items() if changes.get(shard_id) == count]
         # Those that were asked longest ago become due, so that all get their turn.
         self._finished_at = {shard_id: changes[shard_id] for shard_id in unchanged[_IDLE_SHARDS_PER_ROUND:]}
+        self._unsettled = {shard_id: wait for shard_id, wait in self._unsettled.items() if shard_id in changes}
         self._failed = {shard_id: rest for shard_id, rest in self._failed.items() if rest.is_resting}
         return sorted(changes.keys() - self._finished_at.keys() - self._failed.keys(), reverse=True)
 
@@ -87,7 +99,8 @@ class LocalCompactions:
         try:
             while not self._is_in_transfer(shard_id):
                 if not await take_step():
-                    self._finished_at[shard_id] = changes
+                    if not await self._awaits_pause(shard_id, changes):
+                        self._finished_at[shard_id] = changes
                     break
                 take_step = partial(self._deletions.run_between_erasures, shard_id, take_plain_step)
                 await rest_after_step(clock.monotonic() - began, is_busy, self._times)
@@ -98,6 +111,23 @@ class LocalCompactions:
             self._failed[shard_id] = Throttle()
             self._failed[shard_id].rest_after(clock.monotonic() - first_began)
         return False
+
+    async def _awaits_pause(self, shard_id: int, changes: int) -> bool:
+        """Whether a storage that has nothing to do now may have work soon, although the shard does not change."""
+
+        def is_unsettled() -> bool:
+            with suppress(Exception):  # `LocalSizes` logs that.
+                return self._catalog.is_settled(shard_id) is False
+            return False
+
+        wait = self._unsettled.pop(shard_id, None)
+        call = Call("is_size_settled", None, Purpose.BACKGROUND, ends_at_hang=True)
+        if not await self._calls.run(call, is_unsettled):
+            return False
+        if wait is None or wait.changes != changes:
+            wait = _Wait(changes, until=clock.monotonic() + _PAUSE_SECONDS)
+        self._unsettled[shard_id] = wait
+        return clock.monotonic() < wait.until
 
     def _is_in_transfer(self, shard_id: int) -> bool:
         """Whether a copy may still need the shard's files as they are. It would fetch a compacted file again."""

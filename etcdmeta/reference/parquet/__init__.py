@@ -5,9 +5,10 @@ shard's files so that a crash loses nothing. `file_list` names them, and `stored
 `list_format`, `data_file` and `block_index` are the formats, and `checked_file` gives the last two their checksums.
 
 A write adds a file. `compaction` merges small files during later writes, for which `written_rows` keeps the rows of
-tiny ones. `overwritten` finds the files that are mostly obsolete. In the background, `block_building` merges large
-files into *blocks*, in which the rows of a series lie together. `block_plans` says which, and `block_merging` streams
-their rows. `erasing` takes deleted rows out. `whole_files` sends files to other nodes, and adopts theirs.
+tiny ones. In the background, `block_building` merges large files into *blocks*, in which the rows of a series lie
+together. `block_plans` says which, and `block_merging` streams their rows. `overwritten` finds the blocks that have the
+same keys, with `overlaps` and `key_samples`. `shard_size` says whether all this may still make the shard smaller.
+`erasing` takes deleted rows out. `whole_files` sends files to other nodes, and adopts theirs.
 
 `scanning` reads in the order of times, with `slicing`, `sorting` and `first_row`. `selecting` asks the indexes where a
 selection may have rows, and `searching` finds them there. `listing` lists series. `querying` reads the rows of a query,

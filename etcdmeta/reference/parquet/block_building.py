@@ -24,7 +24,7 @@ from etcdmeta.reference.parquet.block_merging import BlockMerger
 from etcdmeta.reference.parquet.block_plans import Merge, propose_merges
 from etcdmeta.reference.parquet.compaction import claim_room, is_large
 from etcdmeta.reference.parquet.data_file import COMPACTED, GROUP_BYTES, DataFile, encode_file
-from etcdmeta.reference.parquet.file_list import Block, ListedFile
+from etcdmeta.reference.parquet.file_list import Block, FileList, ListedFile
 from etcdmeta.reference.parquet.heap_holes import limit_holes
 from etcdmeta.reference.parquet.shard_folder import ShardFolder, StagedBlock, StagedFile
 from etcdmeta.reference.parquet.sorting import BY_SERIES, is_sorted_by_series, sort_newest
@@ -33,6 +33,8 @@ from etcdmeta.reference.parquet.time_samples import TimeSample
 log = logging.getLogger("etcdmeta.node")
 
 _ENDED = object()
+_OVERSIZE = 0.1
+"""A block may be too large by this share, because the rows that a merge keeps are only estimated."""
 _ROOM_FACTOR_TO_GO_ON = 2
 """It is less than a job needs to begin. Otherwise its own files could end it, again and again."""
 
@@ -66,8 +68,8 @@ class BlockBuilder:
             return False
         self._folder = folder
         limit_holes()
-        with claim_room(folder.path, self.files, _ROOM_FACTOR_TO_GO_ON) as has_room:
-            return has_room and next(self._steps, _ENDED) is not _ENDED
+        with claim_room(folder.path, self.files, _ROOM_FACTOR_TO_GO_ON) as is_claimed:
+            return is_claimed and next(self._steps, _ENDED) is not _ENDED
 
     def _merge(self, merge: Merge) -> Iterator[None]:
         yield from self._sort_inputs()
@@ -87,10 +89,13 @@ class BlockBuilder:
         """Returns the times of each new block."""
         files = self.files
         start, end = min(file.first_time for file in files), max(file.last_time for file in files) + 1
-        borders = {start, end} if merge.late_before is None else {start, merge.late_before, end}
-        count = math.ceil(sum(block.memory_bytes for block in merge.inputs) / merge.block_bytes)
-        if count > 1:
-            borders.update(TimeSample(self._folder, files, self._file_bytes).divide(start, end, count))
+        borders = {start, *merge.borders, end}
+        blocks = merge.kept_share * sum(block.memory_bytes for block in merge.inputs) / merge.block_bytes
+        if blocks > 1 + _OVERSIZE:
+            sample = TimeSample(self._folder, files, self._file_bytes)
+            for first, following in pairwise(sorted(borders)):
+                share = sample.estimate_bytes(first, following) / sample.estimate_bytes(start, end)
+                borders.update(sample.divide(first, following, math.ceil(share * blocks - _OVERSIZE)))
         return starmap(TimeRange, pairwise(sorted(borders)))
 
     def _make_index(self) -> Iterator[None]:
@@ -154,24 +159,33 @@ def find_job(
 ) -> Merge | Block | None:
     """Returns the first job for which the disk has room. Merges go first, because they would outdate an index."""
     listed = folder.file_list
-    intact = [block for block in listed.list_as_blocks() if not any(file.name in known_damage for file in block.files)]
-    small_files = {Block((file,)) for file in listed.loose if not is_large(file, file_bytes)}
-    blocks = [block for block in intact if block not in small_files]
-    # Small files are left to the writes while those go on. A shard that has nothing else needs no block.
-    takes_small_files = is_quiet and bool(blocks)
-    for merge in propose_merges(intact if takes_small_files else blocks, file_bytes, is_quiet=is_quiet):
-        if _has_room(folder, merge.files):
+    intact = list_intact_blocks(listed, known_damage)
+    mergeable = choose_mergeable(intact, listed, file_bytes, is_quiet=is_quiet)
+    for merge in propose_merges(mergeable, file_bytes, is_quiet=is_quiet):
+        if has_room(folder, merge.files):
             return merge
+    blocks = choose_mergeable(intact, listed, file_bytes, is_quiet=False)
     # A block that deletions keep changing must not hold up the others.
     for block in sorted(blocks, key=lambda block: max(block.file_numbers)):
         is_lost = block.index in bad_indexes or block.index in folder.missing_indexes
-        if (is_lost or not block.index) and _has_room(folder, block.files):
+        if (is_lost or not block.index) and has_room(folder, block.files):
             if is_lost:
                 log.warning(
                     "the index %s of shard %d is missing or damaged, and is made again", block.index, folder.shard_id
                 )
             return block
     return None
+
+
+def list_intact_blocks(listed: FileList, known_damage: Collection[str]) -> list[Block]:
+    return [block for block in listed.list_as_blocks() if not any(file.name in known_damage for file in block.files)]
+
+
+def choose_mergeable(blocks: Sequence[Block], listed: FileList, file_bytes: int, *, is_quiet: bool) -> Sequence[Block]:
+    """Small files are left to the writes while those go on. A shard that has nothing else needs no block."""
+    small_files = {Block((file,)) for file in listed.loose if not is_large(file, file_bytes)}
+    others = [block for block in blocks if block not in small_files]
+    return blocks if is_quiet and others else others
 
 
 def _create_staging(staging: Path) -> None:
@@ -187,9 +201,9 @@ def delete_staging(staging: Path) -> None:
         staging.parent.rmdir()
 
 
-def _has_room(folder: ShardFolder, files: Sequence[ListedFile]) -> bool:
-    with claim_room(folder.path, files) as has_room:
-        return has_room
+def has_room(folder: ShardFolder, files: Sequence[ListedFile]) -> bool:
+    with claim_room(folder.path, files) as is_claimed:
+        return is_claimed
 
 
 def _can_stream(loaded: DataFile, file: ListedFile) -> bool:

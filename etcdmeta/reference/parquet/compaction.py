@@ -13,7 +13,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple
@@ -24,15 +24,13 @@ from etcdmeta.agent.disk_space import read_space
 from etcdmeta.model.times import MIN_TIME
 from etcdmeta.node.data.batches import Batch, int64, keep_times
 from etcdmeta.reference.parquet.data_file import COMPACTED, FileStyle, measure_memory
-from etcdmeta.reference.parquet.file_list import EMPTY_LIST, Block, FileList, ListedFile
-from etcdmeta.reference.parquet.overwritten import OverwrittenRows, read_remaining_rows
+from etcdmeta.reference.parquet.file_list import EMPTY_LIST, Block, FileList, ListedFile, measure_space
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 from etcdmeta.reference.parquet.sorting import BY_SERIES, BY_TIME, sort_newest
 from etcdmeta.reference.parquet.written_rows import WrittenRows
 
 _FILES_PER_TIER = 8
-_PURGES_PER_FILE = 2
-"""One would only keep pace with the new files, and never catch up."""
+_MAX_GATHERED_FILES = 100
 _MOST_LATE_SHARE = 1 / 3
 """A merge with a greater share of late rows is a backfill or an import, and keeps them with the others."""
 _ROOM_FACTOR = 4
@@ -65,16 +63,28 @@ class Compactor:
     def __init__(self, file_bytes: int, written_rows: WrittenRows) -> None:
         self._file_bytes = file_bytes
         self._written_rows = written_rows
-        self._overwritten = OverwrittenRows()
         self._files = _Files(EMPTY_LIST, untouched=frozenset(), late_before=MIN_TIME, small=[], large=[])
         self._overlapping: list[ListedFile] = []
         """Of the large files, two that should be merged."""
 
-    def compact(self, folder: ShardFolder, untouched: Set[str], new_files: int) -> None:
-        """Does the steps that go with a write of ``new_files`` files. It leaves the files that ``untouched`` names."""
-        new_files += len(self._merge(folder, self._find_files(folder, untouched)))
-        for _ in range(_PURGES_PER_FILE * new_files):
-            self._purge(folder, self._find_files(folder, untouched).large)
+    def compact(self, folder: ShardFolder, untouched: Set[str]) -> None:
+        """Does the step that goes with a write. It leaves the files that ``untouched`` names."""
+        self._merge(folder, self._propose_merges(self._find_files(folder, untouched)))
+
+    def gather_small_files(self, folder: ShardFolder, untouched: Set[str], share: float) -> bool:
+        """Merges some if those that could go take more than this share of the shard. Returns whether it has."""
+        files = self._find_files(folder, untouched)
+        groups = sorted(_group_small_files(files), key=lambda group: measure_space(_find_spare(group)), reverse=True)
+        spare_bytes = sum(measure_space(_find_spare(group)) for group in groups)
+        is_due = spare_bytes > share * measure_space(files.listed.files)
+        return is_due and any(self.merge_small_files(folder, untouched, group) for group in groups)
+
+    def merge_small_files(self, folder: ShardFolder, untouched: Set[str], small: Sequence[ListedFile]) -> bool:
+        """Merges as many of the first ones as one step can. Returns False for a single file, or without room."""
+        self._find_files(folder, untouched)
+        sums = accumulate(file.memory_bytes for file in small[:_MAX_GATHERED_FILES])
+        chosen = small[: sum(total <= 1.5 * self._file_bytes for total in sums)]
+        return len(chosen) > 1 and self._merge(folder, [chosen])
 
     def add(
         self, folder: ShardFolder, batches: Iterable[Batch], style: FileStyle, replaced: Sequence[ListedFile] = ()
@@ -91,36 +101,27 @@ class Compactor:
         listed = folder.file_list
         if self._files.listed is listed and self._files.untouched == untouched:
             return self._files
-        parts: list[Block | ListedFile] = [*listed.blocks, *listed.loose]
-        starts = (each.first_time for each in parts if is_large(each, self._file_bytes))
-        files = _Files(listed, untouched, late_before=max(starts, default=MIN_TIME), small=[], large=[])
-        # A file that is a block by itself has only got an index.
-        indexed = (file for block in listed.blocks if len(block.files) == 1 for file in block.files)
-        for file in (*indexed, *listed.loose):
-            if file.name not in untouched:
-                (files.large if is_large(file, self._file_bytes) else files.small).append(file)
+        files = _sort_files(listed, untouched, self._file_bytes)
         self._overlapping = _find_overlap(sorted(files.large, key=attrgetter("first_time")), self._file_bytes)
         self._files = files
         return files
 
-    def _merge(self, folder: ShardFolder, files: _Files) -> list[ListedFile]:
-        """Does the first merge that is due and for which the disk has room. Returns the new files.
+    def _merge(self, folder: ShardFolder, proposals: Iterable[Sequence[ListedFile]]) -> bool:
+        """Does the first merge for which the disk has room. Returns whether there was one.
 
         A merge that does not fit must not hold up smaller ones, or the files of small writes would fill the disk.
         """
-        for chosen in filter(None, self._propose_merges(files)):
+        for chosen in filter(None, proposals):
             with claim_room(folder.path, chosen) as has_room:
                 if has_room:
-                    merged = self._merge_files(folder, chosen, files.late_before)
-                    return self.add(folder, merged, COMPACTED, replaced=chosen)
-        return []
+                    merged = self._merge_files(folder, chosen, self._files.late_before)
+                    self.add(folder, merged, COMPACTED, replaced=chosen)
+                    return True
+        return False
 
     def _propose_merges(self, files: _Files) -> Iterator[list[ListedFile]]:
         """The files of each possible step, the most useful one first. A step that is not due has none."""
-        by_time = sorted(files.small, key=attrgetter("first_time"))
-        late = [file for file in by_time if file.last_time < files.late_before]
-        others = [file for file in by_time if file.last_time >= files.late_before]
-        for small in filter(None, (others, late)):
+        for small in _group_small_files(files):
             yield _fill_file(small, self._file_bytes)
             for tier in _find_full_tiers(small, self._file_bytes):
                 yield tier[: 3 * _FILES_PER_TIER]
@@ -154,15 +155,11 @@ class Compactor:
         folder.check_bytes(file, written.checksum)  # A disk that changes files must not go unnoticed.
         return [written.rows]
 
-    def _purge(self, folder: ShardFolder, large: Sequence[ListedFile]) -> None:
-        """Takes the overwritten rows out of one large file, if that is due. Small files lose theirs in a merge."""
-        due = self._overwritten.find_purge(folder, large, self._file_bytes)
-        if due is None:
-            return
-        with claim_room(folder.path, [due.file]) as has_room:
-            if has_room:
-                rows = sort_newest([read_remaining_rows(folder, due)], BY_SERIES)
-                folder.add([rows] if rows else [], COMPACTED, replaced=[due.file])
+
+def find_spare_files(listed: FileList, file_bytes: int) -> list[ListedFile]:
+    """Returns the small files that `Compactor.gather_small_files` could merge into others."""
+    groups = _group_small_files(_sort_files(listed, frozenset(), file_bytes))
+    return [file for group in groups for file in _find_spare(group)]
 
 
 def is_large(file: ListedFile | Block, file_bytes: int) -> bool:
@@ -184,6 +181,31 @@ def claim_room(path: Path, replaced: Iterable[ListedFile], factor: int = _ROOM_F
     finally:
         with _claims_lock:
             _claims.remove(claimed_bytes)
+
+
+def _sort_files(listed: FileList, untouched: Set[str], file_bytes: int) -> _Files:
+    parts: list[Block | ListedFile] = [*listed.blocks, *listed.loose]
+    starts = (each.first_time for each in parts if is_large(each, file_bytes))
+    files = _Files(listed, untouched, late_before=max(starts, default=MIN_TIME), small=[], large=[])
+    # A file that is a block by itself has only got an index.
+    indexed = (file for block in listed.blocks if len(block.files) == 1 for file in block.files)
+    for file in (*indexed, *listed.loose):
+        if file.name not in untouched:
+            (files.large if is_large(file, file_bytes) else files.small).append(file)
+    return files
+
+
+def _group_small_files(files: _Files) -> list[list[ListedFile]]:
+    """Those that may be merged with each other, in the order of their times. The late ones come last."""
+    by_time = sorted(files.small, key=attrgetter("first_time"))
+    late = [file for file in by_time if file.last_time < files.late_before]
+    others = [file for file in by_time if file.last_time >= files.late_before]
+    return list(filter(None, (others, late)))
+
+
+def _find_spare(small: Sequence[ListedFile]) -> list[ListedFile]:
+    """All but the largest."""
+    return sorted(small, key=attrgetter("disk_bytes"))[:-1]
 
 
 def _fill_file(small: Sequence[ListedFile], file_bytes: int) -> list[ListedFile]:

@@ -14,8 +14,10 @@ from etcdmeta.model.persistentmap import EMPTY_MAP, PersistentMap
 
 LIST_NAME = "files.list"
 JOURNAL_NAME = "files.journal"
+FINDING_NAME = "files.overwritten"
 DATA_SUFFIX = ".parquet"
 INDEX_SUFFIX = ".block-index"
+_DISK_BLOCK_BYTES = 4096
 _FILE_NAME = re.compile(r"(?P<number>[0-9]{8,})-(?P<checksum>[0-9a-f]{8})(?P<suffix>\..*)")
 
 
@@ -56,6 +58,11 @@ class ListedFile(NamedTuple):
         return self.last_time - self.first_time
 
     @property
+    def space_bytes(self) -> int:
+        """What it takes on a usual disk."""
+        return -(-self.disk_bytes // _DISK_BLOCK_BYTES) * _DISK_BLOCK_BYTES
+
+    @property
     def number(self) -> int:
         number, _ = self.name.split("-")
         return int(number)
@@ -74,6 +81,10 @@ class Block:
     @cached_property
     def memory_bytes(self) -> int:
         return sum(file.memory_bytes for file in self.files)
+
+    @cached_property
+    def space_bytes(self) -> int:
+        return measure_space(self.files)
 
     @cached_property
     def first_time(self) -> int:
@@ -159,6 +170,10 @@ _Timed = TypeVar("_Timed", ListedFile, Block)
 def select_files(files: Iterable[_Timed], first_time: int, last_time: int) -> list[_Timed]:
     """The files or blocks that may have rows in this range, which includes both times."""
     return [file for file in files if file.last_time >= first_time and file.first_time <= last_time]
+
+
+def measure_space(files: Iterable[ListedFile | Block]) -> int:
+    return sum(file.space_bytes for file in files)
 
 
 def _remove_from_blocks(blocks: Iterable[Block], removed: set[ListedFile]) -> Iterator[Block]:

@@ -17,20 +17,36 @@ from etcdmeta.durable_files import is_out_of_space, sync_folder
 from etcdmeta.errors import ShardDamaged
 from etcdmeta.node.data.batches import Batch
 from etcdmeta.node.data.selection import Selection
-from etcdmeta.reference.parquet.block_building import BlockBuilder, delete_staging, find_job
-from etcdmeta.reference.parquet.compaction import Compactor
+from etcdmeta.reference.parquet.block_building import (
+    BlockBuilder,
+    delete_staging,
+    find_job,
+    has_room,
+    list_intact_blocks,
+)
+from etcdmeta.reference.parquet.block_plans import Merge, propose_freeing
+from etcdmeta.reference.parquet.compaction import Compactor, is_large
 from etcdmeta.reference.parquet.data_file import FRESH
 from etcdmeta.reference.parquet.erasing import Eraser
-from etcdmeta.reference.parquet.file_list import FileList
+from etcdmeta.reference.parquet.file_list import Block, FileList, measure_space
+from etcdmeta.reference.parquet.overwritten import OverwrittenRows
 from etcdmeta.reference.parquet.pins import pin_files
 from etcdmeta.reference.parquet.row_caches import RowCaches
 from etcdmeta.reference.parquet.selecting import SelectedFiles
 from etcdmeta.reference.parquet.shard_folder import FolderState, ShardFolder
+from etcdmeta.reference.parquet.shard_size import QUIET_WASTE, is_settled
+from etcdmeta.reference.parquet.stored_list import StoredList
 
 log = logging.getLogger("etcdmeta.node")
 
 _QUIET_SECONDS = 25.0
-"""After so long without a write, the last files of a shard become a block, although they do not fill it."""
+"""After so long without a write, a shard is *quiet*: compaction no longer waits for rows to fill its files."""
+_PATIENT_PAUSES = 24
+"""In each period of so many times `_QUIET_SECONDS` in which its size does not settle, a shard counts as quiet once."""
+_FORCED_PAUSES = 2
+"""That lasts at most so many times `_QUIET_SECONDS`, because steady overwrites would never let the work end."""
+_BUSY_WASTE = 1 / 3
+"""The share of overwritten rows from which they are freed although the shard is not quiet."""
 _STEP_SECONDS = 0.1
 """The node takes a shorter call of an erasure for one that waits, and pauses after it."""
 
@@ -44,7 +60,8 @@ class ShardPaths(NamedTuple):
 
 
 class OpenShard:
-    """Serves one shard until it is dropped or set aside. Only `open_pinned` and `select` may overlap other calls.
+    """Serves one shard until it is dropped or set aside. Only `open_pinned`, `select` and the properties may
+    overlap other calls.
 
     ``file_bytes`` is the size of a full file. ``written_at`` counts as the time of the last write until there is one.
     """
@@ -61,12 +78,20 @@ class OpenShard:
         """Files whose damage a caller was told of. Writes avoid them, because a shard's only copy must take writes."""
         self._bad_indexes: set[str] = set()
         self._compactor = Compactor(file_bytes, caches.written_rows)
+        self.overwritten = OverwrittenRows(paths.folder, file_bytes)
+        self._settled_at = monotonic()
         self._builder: BlockBuilder | None = None
         self._eraser: Eraser | None = None
         self._may_have_erased = False
         """Whether the storage has got keys since the end of the last erasure."""
         self._has_lost_merge = False
         """Whether an erasure has ended the last merge into a block."""
+
+    @property
+    def last_stored_list(self) -> StoredList | None:
+        """Like `last_list`, with what is known about its files."""
+        state = self._state
+        return None if state is None else state.stored
 
     @property
     def last_list(self) -> FileList | None:
@@ -148,16 +173,16 @@ class OpenShard:
         with self.open_to_change(uses_few_files=True) as folder:
             if pages:
                 # Compaction comes first, so that damage that it finds does not fail a write that is already durable.
-                self._try_to_compact(folder, new_files=len(pages))
+                self._try_to_compact(folder)
                 self._compactor.add(folder, pages, FRESH)
                 self._written_at = monotonic()
 
-    def _try_to_compact(self, folder: ShardFolder, new_files: int) -> None:
+    def _try_to_compact(self, folder: ShardFolder) -> None:
         untouched = set(self._known_damage)
         if self._builder is not None:
             untouched.update(file.name for file in self._builder.files)
         try:
-            self._compactor.compact(folder, untouched, new_files)
+            self._compactor.compact(folder, untouched)
         except (OSError, MemoryError, pa.ArrowException) as error:
             level = logging.DEBUG if is_out_of_space(error) else logging.WARNING  # the node reports a full disk
             log.log(level, "cannot compact shard %d, and its next write tries again: %r", self.id, error)
@@ -223,7 +248,7 @@ class OpenShard:
             sync_folder(temporary)
         sync_folder(temporary.parent)
 
-    # --- Making blocks
+    # --- Compacting in the background
 
     def _is_merging(self) -> bool:
         return self._builder is not None and self._builder.is_merge
@@ -234,21 +259,71 @@ class OpenShard:
         builder, self._builder = self._builder, None
         try:
             with self.open_to_change() as folder:
-                builder = builder or self._begin_block(folder)
-                if builder is not None and builder.take_step(folder):
-                    self._builder = builder
-                elif builder is not None and builder.is_merge:
-                    self._has_lost_merge = False
+                has_worked = self._continue_job(folder, builder) if builder else self._begin_work(folder)
+                self._note_if_settled(folder.file_list)
         finally:
             if self._builder is None:
                 delete_staging(self._staging_path)
-        return builder is not None  # After the end of a job, the next call looks for another one.
+        return has_worked
 
-    def _begin_block(self, folder: ShardFolder) -> BlockBuilder | None:
+    def _continue_job(self, folder: ShardFolder, builder: BlockBuilder) -> bool:
+        """Returns True, because after the end of a job, the next call looks for another one."""
+        if builder.take_step(folder):
+            self._builder = builder
+        elif builder.is_merge:
+            self._has_lost_merge = False
+        return True
+
+    def _begin_job(self, folder: ShardFolder, job: Merge | Block) -> bool:
+        return self._continue_job(folder, BlockBuilder(job, self._staging_path, self._file_bytes))
+
+    def _begin_work(self, folder: ShardFolder) -> bool:
+        """Takes a step of the most urgent work. Returns False if there is none."""
         delete_staging(self._staging_path)  # A crash may have left files there.
-        is_quiet = monotonic() - self._written_at >= _QUIET_SECONDS
-        job = find_job(folder, self._known_damage, self._bad_indexes, self._file_bytes, is_quiet=is_quiet)
-        return None if job is None else BlockBuilder(job, self._staging_path, self._file_bytes)
+        if self._free_overwritten(folder, _BUSY_WASTE):
+            return True
+        is_quiet = self._is_quiet()
+        if job := find_job(folder, self._known_damage, self._bad_indexes, self._file_bytes, is_quiet=is_quiet):
+            return self._begin_job(folder, job)
+        if not is_quiet:
+            return False
+        if self._compactor.gather_small_files(folder, set(self._known_damage), QUIET_WASTE):
+            return True
+        if self._free_overwritten(folder, QUIET_WASTE):
+            return True
+        self.overwritten.save_finding(folder.file_list, QUIET_WASTE)
+        is_idle = monotonic() - self._written_at >= _PATIENT_PAUSES * _QUIET_SECONDS
+        if is_idle and not self.overwritten.may_exceed(folder.file_list, QUIET_WASTE):
+            self.overwritten.forget_samples()
+        return False
+
+    def _note_if_settled(self, listed: FileList) -> None:
+        if self._builder is None and is_settled(listed, self.overwritten.finding, self._file_bytes):
+            self._settled_at = monotonic()
+
+    def _is_quiet(self) -> bool:
+        now, period = monotonic(), _PATIENT_PAUSES * _QUIET_SECONDS
+        if now - self._written_at >= _QUIET_SECONDS:
+            return True
+        return (now - self._settled_at) % period >= (_PATIENT_PAUSES - _FORCED_PAUSES) * _QUIET_SECONDS
+
+    def _free_overwritten(self, folder: ShardFolder, share: float) -> bool:
+        """Takes a step toward at most this share of overwritten rows. Returns False if none is due, or lacks room."""
+        listed = folder.file_list
+        if not self.overwritten.may_exceed(listed, share):
+            return False
+        shared = self.overwritten.examine(folder, list_intact_blocks(listed, self._known_damage))
+        if shared is None:
+            return True
+        if self.overwritten.finding.overwritten_bytes / measure_space(listed.files) <= share:
+            return self.overwritten.may_exceed(listed, share)  # Files may have come during the examination.
+        for merge in propose_freeing(shared, self._file_bytes):
+            if not any(is_large(block, self._file_bytes) for block in merge.inputs):  # These need no block.
+                if self._compactor.merge_small_files(folder, set(self._known_damage), merge.files):
+                    return True
+            elif has_room(folder, merge.files):
+                return self._begin_job(folder, merge)
+        return False
 
     @property
     def _staging_path(self) -> Path:

@@ -1,200 +1,118 @@
-"""Finds the large files whose rows are mostly overwritten, and takes those rows out.
+"""`OverwrittenRows`: finds out how much of a shard is overwritten, and which merges would free that.
 
-The list has only the times of a file, and these cannot tell many series from few that are written again and again. So
-each file that shares a time with unusually many others is read once, for a sample of its keys. Its hash decides whether
-a key is in a sample. So a key that is in the sample of one file is also in that of a file that overwrites it.
+Times cannot tell many series from few that are written again and again. So if the list leaves room for too many
+overwritten rows, an *examination* reads each overlapping file once, for a sample of its keys. Its result is only an
+estimate, and never decides about a row.
 """
 
 from __future__ import annotations
 
 import zlib
-from array import array
-from bisect import bisect_left
-from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import NamedTuple
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
-from etcdmeta.node.data.batches import FALSE, Batch, drop_unused_names, int64, join_batches, match_keys
-from etcdmeta.reference.parquet.file_list import ListedFile, select_files
+from etcdmeta.durable_files import write_durably
+from etcdmeta.reference.parquet.file_list import FINDING_NAME, Block, FileList, ListedFile, measure_space
+from etcdmeta.reference.parquet.key_samples import SharedBytes, compare_samples, take_sample
+from etcdmeta.reference.parquet.overlaps import find_overlapping, measure_overlap
 from etcdmeta.reference.parquet.shard_folder import ShardFolder
 
-_DUE_SHARE = 0.5
-"""From this share of overwritten rows on, a purge writes no more than it frees."""
-_SAMPLED_ROWS = 256
-_HASH_BITS = 64
-_LOT_BITS = 32
-_MIXER = pa.scalar(0x9E3779B97F4A7C15, pa.uint64())
-"""An odd number with irregular bits: 2 ** 64 divided by the golden ratio."""
+_SAMPLED_ROWS = 1024
+"""Of each block. A tenth of its rows is thus never mistaken for a thirtieth."""
+_MAX_FILES_PER_STEP = 30
+_MAX_FINDING_BYTES = 100
 
 
-class Purge(NamedTuple):
-    """A file that is due, and the files that overwrite its rows."""
+class Finding(NamedTuple):
+    """The files with a number below ``next_number`` had so much overwritten space. Later changes only lower that."""
 
-    file: ListedFile
-    newer_files: set[ListedFile]
+    next_number: int
+    overwritten_bytes: int
+
+    def encode(self) -> bytes:
+        line = b"%d %d\n" % self
+        return line + b"crc32 %08x\n" % zlib.crc32(line)
+
+    def estimate_shares(self, listed: FileList) -> tuple[float, float]:
+        """Returns the share of the shard that is overwritten, and the further share that may be."""
+        blocks = listed.list_as_blocks()
+        by_list = (0, measure_overlap(blocks))
+        if not any(by_list) or not 0 < self.next_number <= listed.next_number:
+            return by_list
+        return min(
+            by_list,
+            (self.overwritten_bytes / measure_space(blocks), measure_overlap(blocks, self.next_number)),
+            key=max,
+        )
 
 
-class _NewerRow(NamedTuple):
-    version: int
-    file: ListedFile
+NO_FINDING = Finding(next_number=0, overwritten_bytes=0)
 
 
-@dataclass
-class _Sample:
-    """The keys and versions of some rows of one file.
-
-    The arrays have an entry for each sampled row. They keep the samples of thousands of files small.
-    """
-
-    hashes: array[int] = field(default_factory=lambda: array("Q"))
-    versions: array[int] = field(default_factory=lambda: array("q"))
-    newer_rows: dict[int, _NewerRow] = field(default_factory=dict)
-    """For the hash of each overwritten row, the newest row with that key."""
-
-    def note_newer_row(self, key: int, row: _NewerRow) -> None:
-        if row.version >= self.newer_rows.get(key, row).version:
-            self.newer_rows[key] = row
-
-    def to_dict(self) -> dict[int, int]:
-        return dict(zip(self.hashes, self.versions, strict=True))
+def read_finding(path: Path) -> Finding:
+    """Returns the one that is saved in this folder of a shard. Its loss only costs another examination."""
+    with suppress(OSError, ValueError), (path / FINDING_NAME).open("rb") as file:
+        content = file.read(_MAX_FINDING_BYTES)
+        next_number, overwritten_bytes = map(int, content.partition(b"\n")[0].split())
+        if (finding := Finding(next_number, overwritten_bytes)).encode() == content:
+            return finding
+    return NO_FINDING
 
 
 class OverwrittenRows:
-    """What is known about the large files of one shard. It is only an estimate, and never decides about a row."""
+    """Serves the shard in the folder ``path``. ``file_bytes`` is the size of a full file."""
 
-    def __init__(self) -> None:
-        self._samples: dict[ListedFile, _Sample] = {}
-        self._has_had_purge = False
-        self._settled_files: Sequence[ListedFile] = ()
-        """For these, nothing is left to do. Most writes do not change the large files."""
+    def __init__(self, path: Path, file_bytes: int) -> None:
+        self._path = path
+        self._file_bytes = file_bytes
+        self._finding: Finding | None = None
+        self._samples: dict[ListedFile, pa.RecordBatch] = {}
+        self._examined_number: int | None = None
+        """The running examination leaves out the files from this number on, so that writes cannot keep it running."""
 
-    def find_purge(self, folder: ShardFolder, files: Sequence[ListedFile], file_bytes: int) -> Purge | None:
-        """The file with the most overwritten rows, if it is due. Reads at most one file.
+    @property
+    def finding(self) -> Finding:
+        """The latest one. Any thread may ask."""
+        return self._finding or read_finding(self._path)
 
-        Pass the same object as ``files`` until they change.
-        """
-        if files is self._settled_files:
-            return None
-        self._forget_all_but(files)
-        unsampled = [file for file in _find_crowded(files, self._find_usual_depth()) if file not in self._samples]
-        if unsampled:
-            oldest = unsampled.pop(0)
-            self._add(oldest, _take_sample(folder.read(oldest), max(file_bytes, oldest.memory_bytes)))
-        purge = self._choose_purge()
-        if purge is not None:
-            self._has_had_purge = True
-        elif not unsampled:
-            self._settled_files = files
-        return purge
+    def may_exceed(self, listed: FileList, share: float) -> bool:
+        """Returns whether more than this share of the shard is overwritten, or may be and is not examined."""
+        return max(self.finding.estimate_shares(listed)) > share
 
-    def _forget_all_but(self, files: Sequence[ListedFile]) -> None:
-        self._samples = {file: self._samples[file] for file in files if file in self._samples}
-        for sample in self._samples.values():
-            sample.newer_rows = {key: row for key, row in sample.newer_rows.items() if row.file in self._samples}
+    def examine(self, folder: ShardFolder, blocks: Sequence[Block]) -> SharedBytes | None:
+        """Reads about one file of these intact blocks. Returns None until the examination has ended."""
+        next_number = self._examined_number = self._examined_number or folder.file_list.next_number
+        overlapping = find_overlapping([block for block in blocks if max(block.file_numbers) < next_number])
+        names = folder.file_list.names
+        self._samples = {file: sample for file, sample in self._samples.items() if file.name in names}
+        room = self._file_bytes
+        for block in overlapping:
+            for file in block.files:
+                if file not in self._samples:
+                    if room <= 0:
+                        return None
+                    room -= max(file.memory_bytes, self._file_bytes // _MAX_FILES_PER_STEP)
+                    count = 1 + _SAMPLED_ROWS * file.memory_bytes // block.memory_bytes
+                    self._samples[file] = take_sample(file, folder.read(file), count)
+        shared = compare_samples({block: [self._samples[file] for file in block.files] for block in overlapping})
+        self._finding, self._examined_number = Finding(next_number, round(sum(shared.values()))), None
+        return shared
 
-    def _find_usual_depth(self) -> int:
-        """How many files one time needs. A shard with many series, and without overwrites, thus takes few samples."""
-        if self._has_had_purge:
-            return 1
-        return max(_measure_depths(self._samples).values(), default=1)
+    def save_finding(self, listed: FileList, share: float) -> None:
+        """Saves it if the list alone leaves room for more than this share. A restart then needs no examination."""
+        if self._finding is None:
+            return
+        finding = self._finding if measure_overlap(listed.list_as_blocks()) > share else NO_FINDING
+        if finding == read_finding(self._path):
+            return
+        with suppress(OSError):  # An older finding stays true, and a torn one is ignored.
+            (self._path / FINDING_NAME).unlink(missing_ok=True)
+            if finding != NO_FINDING:
+                write_durably(f"{self._path}/{FINDING_NAME}", finding.encode())
 
-    def _add(self, file: ListedFile, sample: _Sample) -> None:
-        """Keeps the sample, and notes which rows of it and of the other samples are overwritten.
-
-        Of two rows with the same version, the one in the new file stays. So a purge is never due twice in a row.
-        """
-        versions = sample.to_dict()
-        for other_file in select_files(self._samples, file.first_time, file.last_time):
-            other = self._samples[other_file]
-            other_versions = other.to_dict()
-            for key in versions.keys() & other_versions.keys():
-                if versions[key] >= other_versions[key]:
-                    other.note_newer_row(key, _NewerRow(versions[key], file))
-                else:
-                    sample.note_newer_row(key, _NewerRow(other_versions[key], other_file))
-        self._samples[file] = sample
-
-    def _choose_purge(self) -> Purge | None:
-        shares = {
-            file: len(sample.newer_rows) / len(sample.hashes)
-            for file, sample in self._samples.items()
-            if sample.newer_rows
-        }
-        chosen = max(shares, key=shares.__getitem__, default=None)
-        if chosen is None or shares[chosen] < _DUE_SHARE:
-            return None
-        return Purge(chosen, {row.file for row in self._samples[chosen].newer_rows.values()})
-
-
-def read_remaining_rows(folder: ShardFolder, purge: Purge) -> Batch:
-    """The rows of the file that none of the newer files overwrites, in their order. Holds two files in memory."""
-    rows = join_batches(folder.read(purge.file))
-    for newer_file in purge.newer_files:
-        if rows:
-            is_overwritten = _find_overwritten(rows, join_batches(folder.read(newer_file)))
-            rows = drop_unused_names(rows.filter(pc.invert(is_overwritten)))
-    return rows
-
-
-def _find_overwritten(rows: Batch, others: Batch) -> pa.BooleanArray:
-    """For each row, whether ``others`` have an equal row, or one that `keep_newest` prefers."""
-    rivals = others.select(["version", "value", "checked"]).take(match_keys(rows, others))
-    is_overwritten = pc.greater_equal(rivals["checked"], rows["checked"])
-    for name in ("value", "version"):
-        is_tied = pc.equal(rivals[name], rows[name])
-        is_overwritten = pc.if_else(is_tied, is_overwritten, pc.greater(rivals[name], rows[name]))
-    return is_overwritten.fill_null(FALSE)
-
-
-def _measure_depths(files: Collection[ListedFile]) -> dict[int, int]:
-    """How many files cover each time at which one begins, in the order of the times."""
-    first_times = sorted(file.first_time for file in files)
-    last_times = sorted(file.last_time for file in files)
-    return {time: begun - bisect_left(last_times, time) for begun, time in enumerate(first_times, start=1)}
-
-
-def _find_crowded(files: Sequence[ListedFile], usual_depth: int) -> list[ListedFile]:
-    """Those that cover a time with more than twice the usual number of files, in their order."""
-    crowded_times = [time for time, depth in _measure_depths(files).items() if depth > 2 * usual_depth]
-    return [
-        file
-        for file in files
-        if bisect_left(crowded_times, file.first_time) < bisect_left(crowded_times, file.last_time + 1)
-    ]
-
-
-def _take_sample(batches: Iterable[Batch], file_bytes: int) -> _Sample:
-    """Draws rows of a file by the hashes of their keys.
-
-    The chance of a row grows with its size, so that a few long values count as much as many short ones.
-    """
-    chance_per_byte = int64(max(1, (_SAMPLED_ROWS << _LOT_BITS) // file_bytes))
-    sample = _Sample()
-    for rows in batches:
-        hashes = _hash_keys(rows)
-        lots = pc.shift_right(hashes, pa.scalar(_HASH_BITS - _LOT_BITS, pa.uint64())).view(pa.int64())
-        bytes_without_value = rows.drop_columns("value").nbytes // len(rows)
-        sizes = pc.add(pc.binary_length(rows["value"]), int64(bytes_without_value))
-        is_drawn = pc.less(lots, pc.multiply(sizes, chance_per_byte))
-        sample.hashes.extend(hashes.filter(is_drawn).to_pylist())
-        sample.versions.extend(rows["version"].filter(is_drawn).to_pylist())
-    return sample
-
-
-def _hash_keys(rows: Batch) -> pa.UInt64Array:
-    hashes = _mix(rows["time"].view(pa.uint64()))
-    for name in ("series", "field"):
-        column = rows[name]
-        checksums = list(map(zlib.crc32, column.dictionary.view(pa.binary()).to_pylist()))
-        hashes = _mix(pc.add(hashes, pa.array(checksums, pa.uint64()).take(column.indices)))
-    return hashes
-
-
-def _mix(numbers: pa.UInt64Array) -> pa.UInt64Array:
-    """Lets each bit influence all others. The products wrap around."""
-    product = pc.multiply(numbers, _MIXER)
-    upper_half = pc.shift_right(product, pa.scalar(_HASH_BITS // 2, pa.uint64()))
-    return pc.multiply(pc.bit_wise_xor(product, upper_half), _MIXER)
+    def forget_samples(self) -> None:
+        self._samples, self._examined_number = {}, None

@@ -12,9 +12,8 @@ from time import monotonic
 
 import pyarrow as pa
 
-from etcdmeta.agent.disk_space import measure_file
 from etcdmeta.durable_files import make_private_folder, sync_folder
-from etcdmeta.errors import ShardDamaged
+from etcdmeta.errors import ShardDamaged, ShardUnavailable
 from etcdmeta.node import ColumnStorage, RowKey, ShardStorage, WholeFile, WholeFiles
 from etcdmeta.node.data.batches import from_rows, to_batch
 from etcdmeta.node.data.listings import NAME_SCHEMA, PAIR_SCHEMA
@@ -30,10 +29,13 @@ from etcdmeta.reference.parquet.edges import EdgeReader
 from etcdmeta.reference.parquet.file_list import FileList
 from etcdmeta.reference.parquet.listing import list_series
 from etcdmeta.reference.parquet.open_shard import OpenShard, ShardPaths, delete_path
+from etcdmeta.reference.parquet.overwritten import read_finding
 from etcdmeta.reference.parquet.querying import QueryReader
 from etcdmeta.reference.parquet.row_caches import RowCaches
 from etcdmeta.reference.parquet.selecting import AllFiles
 from etcdmeta.reference.parquet.shard_folder import load_file, make_empty_folder, read_intact_rows
+from etcdmeta.reference.parquet.shard_size import is_settled, measure_shard
+from etcdmeta.reference.parquet.stored_list import StoredList, read_list
 from etcdmeta.reference.storage import Storage
 
 _FOLDER_NAME = re.compile(r"(?P<id>0|[1-9][0-9]*)(\.tmp)?")
@@ -201,13 +203,22 @@ class ParquetStorage(ColumnStorage):
         matches = (_FOLDER_NAME.fullmatch(path.name) for path in self.folder.iterdir())
         return list({int(match["id"]) for match in matches if match}.union(self._sqlite.shards()))
 
-    def shard_bytes(self, shard_id: int) -> int:
+    def shard_bytes(self, shard_id: int) -> int | None:
+        """Counts only the list of files, and the files that it names. Returns None if the list cannot be read."""
         total = self._sqlite.shard_bytes(shard_id)
-        with suppress(FileNotFoundError), os.scandir(self.shard_path(shard_id)) as files:
-            for file in files:
-                with suppress(FileNotFoundError):  # A compaction may be running.
-                    total += measure_file(file.stat())
-        return total
+        if not self._has_folder(shard_id):
+            return total
+        stored = self._peek_at_list(shard_id)
+        return None if stored is None else total + measure_shard(stored)
+
+    def is_size_settled(self, shard_id: int) -> bool | None:
+        if not self._has_folder(shard_id):
+            return True
+        # In the other order, a finding from after a compaction could vouch for the list from before it.
+        shard = self._open_shards.get(shard_id)
+        finding = read_finding(self.shard_path(shard_id)) if shard is None else shard.overwritten.finding
+        stored = self._peek_at_list(shard_id)
+        return stored is not None and is_settled(stored.listed, finding, self.file_bytes)
 
     def drop(self, shard_id: int) -> None:
         self._sqlite.drop(shard_id)
@@ -261,6 +272,14 @@ class ParquetStorage(ColumnStorage):
     def _read_list(self, shard_id: int) -> FileList:
         with self._use(shard_id).open() as folder:
             return folder.file_list
+
+    def _peek_at_list(self, shard_id: int) -> StoredList | None:
+        """Returns the list on the disk, or None if it is damaged. It may overlap any call, and keeps nothing."""
+        shard = self._open_shards.get(shard_id)
+        try:
+            return read_list(self.shard_path(shard_id), shard_id, None if shard is None else shard.last_stored_list)
+        except (ShardDamaged, ShardUnavailable):
+            return None
 
     def _load_whole_file(self, shard_id: int, file: WholeFile) -> DataFile | None:
         """Returns None if the file was replaced."""
