@@ -611,7 +611,7 @@ class Agent:
         store.internal.tokens = tokens
         store.internal.find_agent = lambda node_id: self if node_id == self.node_id else None
         if self._disk is not None:
-            store.internal.read_disk = partial(read_disk, self._disk, store.latest)
+            store.internal.read_disk = partial(read_disk, self._disk)
         self._metrics.observe(store)
         self._info.store = store
 

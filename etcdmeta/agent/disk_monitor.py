@@ -16,7 +16,6 @@ import math
 import os
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -56,22 +55,21 @@ class WatchedDisk(NamedTuple):
     has_all_shards: bool
 
 
-def read_disk(disk: WatchedDisk, require_running: Callable[[], object]) -> DiskReading:
-    """Goes through the node's files now. `DiskMonitor` is too coarse for the sizes of a small policy.
-
-    Blocks, until it is done or ``require_running`` raises.
-    """
-    found = used = None
-    with suppress(OSError):  # The monitor logs that.
-        used = space.used_bytes if (space := read_space(disk.folder)) else None
-        walk = FolderWalk(disk.folder)
+def read_disk(disk: WatchedDisk, is_cancelled: Callable[[], bool]) -> DiskReading:
+    """Goes through the node's files now, and blocks. `DiskMonitor` is too coarse for the sizes of a small policy."""
+    try:
+        space, walk = read_space(disk.folder), FolderWalk(disk.folder)
         while not walk.is_finished:
-            require_running()
+            if is_cancelled():
+                return DiskReading()
             walk.step()
-        found = walk.total_bytes
-        if disk.has_all_shards and not walk.has_left_out:
-            used = found
-    return DiskReading(found, used)
+    except OSError:  # A folder that the node may not read can have shards, too.
+        return DiskReading()
+    if walk.has_left_out:
+        return DiskReading(walk.total_bytes)  # The shards may be on other disks.
+    if disk.has_all_shards:
+        return DiskReading(walk.total_bytes, walk.total_bytes)
+    return DiskReading(walk.total_bytes, None if space is None else space.used_bytes)
 
 
 class _Measurement(NamedTuple):

@@ -103,7 +103,17 @@ def explain_excess(policy: PolicyView, now: int) -> list[str]:
     if usage.settled_bytes > tolerated and (cause := _find_cause(policy, usage, now)):
         size, max_size = format_size(usage.settled_bytes), format_size(usage.max_size)
         warnings.append(f"{_name(policy)} has {size}, above its max size of {max_size}: {cause}")
+    elif usage.size.min_bytes - usage.settled_bytes > usage.max_size:
+        warnings.append(_describe_unsettled(policy, usage))
     return warnings
+
+
+def _describe_unsettled(policy: PolicyView, usage: PolicyUsage) -> str:
+    size, unsettled = usage.size.min_bytes, usage.size.min_bytes - usage.settled_bytes
+    return (
+        f"{_name(policy)} has {format_size(size)}, above its max size of {format_size(usage.max_size)}: retention "
+        f"waits for {format_size(unsettled)} to settle, and then deletes the oldest groups for what is left of that"
+    )
 
 
 def _find_cause(policy: PolicyView, usage: PolicyUsage, now: int) -> str:
@@ -185,7 +195,7 @@ def _describe_unbelieved(policy: PolicyView, usage: PolicyUsage) -> list[str]:
     return [
         f"the max size of {_name(policy)} does not count the sizes of {name_nodes(usage.unbelieved_nodes)}, which "
         f"cannot be right: {name_nodes([first])} reports {format_size(reported)}, but has only "
-        f"{format_size(disk.used_bytes or 0)} on its disk; correct how its engine measures shards"
+        f"{format_size(disk.most_bytes or 0)} on its disk; let its engine count only the blocks of a shard's files"
     ]
 
 

@@ -32,8 +32,9 @@ _MAX_REMOVED_NODES = 16
 class ReportSizes(Command):
     """Replaces ``pages`` of a node's sizes. ``sizes`` has the bytes for each of ``shards``. An empty page is deleted.
 
-    - ``settled``: pairs of a shard's id and its settled size, for those of which that is less.
-    - ``found_bytes``, ``used_bytes``: see `SizeReport`. Without them, no disk confirms or refutes the sizes.
+    - ``settled``: pairs of a shard's id and its settled size, for those of which that is less. None if the node does
+      not follow that.
+    - ``found_bytes``, ``most_bytes``: see `SizeReport`. Without them, no disk confirms or refutes the sizes.
 
     It also deletes the pages of removed nodes, which an older release leaves behind.
 
@@ -50,9 +51,9 @@ class ReportSizes(Command):
     pages: tuple[int, ...]
     shards: tuple[int, ...] = ()
     sizes: tuple[int, ...] = ()
-    settled: tuple[tuple[int, int], ...] = ()
+    settled: tuple[tuple[int, int], ...] | None = None
     found_bytes: int | None = None
-    used_bytes: int | None = None
+    most_bytes: int | None = None
 
     @classmethod
     def split(
@@ -64,7 +65,7 @@ class ReportSizes(Command):
         *,
         settled: Mapping[int, int] | None = None,
         found_bytes: int | None = None,
-        used_bytes: int | None = None,
+        most_bytes: int | None = None,
     ) -> Iterator[ReportSizes]:
         """The commands that replace any number of pages. The mappings may also have the shards of other pages."""
         by_page = _sort_into_pages(sizes)
@@ -81,9 +82,9 @@ class ReportSizes(Command):
                 pages=taken,
                 shards=shards,
                 sizes=[sizes[i] for i in shards],
-                settled=[(i, settled[i]) for i in shards if i in settled] if settled else (),
+                settled=None if settled is None else [(i, settled[i]) for i in shards if i in settled],
                 found_bytes=found_bytes,
-                used_bytes=used_bytes,
+                most_bytes=most_bytes,
             )
 
     def prepare(self, context: CommandContext) -> PreparedTransaction:
@@ -100,7 +101,7 @@ class ReportSizes(Command):
 
         # The old pages are not compared, because nothing of them is kept. That also replaces a quarantined one.
         builder = TransactionBuilder().require_mod_revision(keys.node(node.id), node.mod_revision)
-        sizes, settled = dict(zip(self.shards, self.sizes, strict=True)), dict(self.settled)
+        sizes, settled = dict(zip(self.shards, self.sizes, strict=True)), dict(self.settled or ())
         by_page = _sort_into_pages(sizes)
         for page in self.pages:
             if shards := tuple(by_page[page]):
@@ -110,8 +111,9 @@ class ReportSizes(Command):
                     shards=shards,
                     sizes=tuple(sizes[i] for i in shards),
                     settled={i: settled[i] for i in shards if i in settled},
+                    has_settled=self.settled is not None,
                     found_bytes=self.found_bytes,
-                    used_bytes=self.used_bytes,
+                    most_bytes=self.most_bytes,
                 )
                 builder.put(keys.sizes(node.id, page), encode_record(report))
             else:
@@ -124,7 +126,7 @@ class ReportSizes(Command):
         if len(self.shards) != len(self.sizes):
             message = f"{len(self.sizes)} sizes for {len(self.shards)} shards"
             raise InvalidInput(message, value=len(self.sizes), rule="each shard has one size")
-        others = (*chain.from_iterable(self.settled), self.found_bytes or 0, self.used_bytes or 0)
+        others = (*chain.from_iterable(self.settled or ()), self.found_bytes or 0, self.most_bytes or 0)
         check_unsigned((*self.pages, *self.shards, *self.sizes, *others), "page, shard id or size")
         if missing := set(map(page_of, self.shards)).difference(self.pages):
             rule = f"a report replaces whole pages of {SHARDS_PER_PAGE} shard ids"

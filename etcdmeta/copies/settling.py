@@ -13,11 +13,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import NamedTuple
 
 from etcdmeta.copies.times import CopyTimes
 from etcdmeta.errors import RecordUnreadable
-from etcdmeta.model.moves import find_live_shard
+from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.size_record import ShardSize
 from etcdmeta.model.snapshot import Snapshot
 
@@ -46,47 +47,48 @@ class SettledSizes:
 
     def update(self, snapshot: Snapshot, sizes: Mapping[int, ShardSize], now: int, seconds: float) -> dict[int, int]:
         """Takes the sizes at the real time ``now``, and the monotonic ``seconds``. Returns the settled ones below."""
-        self.due_at = math.inf
-        steps, self._steps = self._steps, {}
+        self.due_at, below = math.inf, {}
         for shard_id, size in sizes.items():
-            settled = size.bytes if size.is_settled else self._settled.get(shard_id)
-            if settled is None:
-                settled = self._find_reported(snapshot, shard_id)
-            if settled < size.bytes and (wait := self._choose_wait(snapshot, shard_id, size, now)):
-                waiting = _add_step(steps.get(shard_id, []), _Step(size.bytes, seconds), wait / _STEPS_PER_WAIT)
-                while waiting and waiting[0].since + wait <= seconds:
-                    settled = waiting.pop(0).size
-                if waiting:
-                    self._steps[shard_id] = waiting
-                    self.due_at = min(self.due_at, waiting[0].since + wait)
-            else:
-                settled = size.bytes
-            self._settled[shard_id] = settled
-        return {shard_id: self._settled[shard_id] for shard_id in self._steps}
+            settled, steps = self._settled.get(shard_id), self._steps.pop(shard_id, [])
+            has_grown = not size.is_settled and size.bytes > (settled or 0)
+            if has_grown and (wait := self._choose_wait(_find_group(snapshot, shard_id), size, now)):
+                if settled is None:
+                    settled = min(size.bytes, self._find_reported(snapshot, shard_id))
+                steps = _add_step(steps, _Step(size.bytes, seconds), wait / _STEPS_PER_WAIT)
+                while steps and steps[0].since + wait <= seconds:
+                    settled = steps.pop(0).size
+                if settled < size.bytes:
+                    below[shard_id], self._steps[shard_id] = settled, steps
+                    self.due_at = min(self.due_at, steps[0].since + wait)
+            self._settled[shard_id] = below.get(shard_id, size.bytes)
+        return below
 
     def keep_only(self, shard_ids: Iterable[int]) -> None:
         """Forgets the other copies. Name those, too, whose size is only unknown at present."""
         for shard_id in self._settled.keys() - shard_ids:
             del self._settled[shard_id]
+            self._steps.pop(shard_id, None)
+
+    def _choose_wait(self, group: ShardGroup | None, size: ShardSize, now: int) -> float:
+        if size.is_settled is not None:
+            return self._times.longest_settling
+        return 0 if group is not None and now < group.effective_end else self._times.lasting_growth
 
     def _find_reported(self, snapshot: Snapshot, shard_id: int) -> int:
         """Returns the settled size from before a restart. A new copy begins with that of the others, if any."""
-        if (own := snapshot.reported_copy(shard_id, self._node_id)) is not None:
-            return own.settled_bytes
-        others = filter(None, (snapshot.reported_copy(shard_id, node_id) for node_id in snapshot.tables.size_pages))
-        return min((copy.settled_bytes for copy in others), default=0)
+        node_ids = {self._node_id}
+        if (group := _find_group(snapshot, shard_id)) and (shard := group.shard(shard_id)):
+            node_ids.update(shard.former_owners, (owner.node_id for owner in shard.owners))
+        copies = filter(None, (snapshot.reported_copy(shard_id, node_id) for node_id in node_ids))
+        settled = {copy.node_id: copy.settled_bytes for copy in copies if copy.settled_bytes is not None}
+        return settled.get(self._node_id, min(settled.values(), default=0))
 
-    def _choose_wait(self, snapshot: Snapshot, shard_id: int, size: ShardSize, now: int) -> float:
-        try:
-            found = find_live_shard(snapshot, shard_id)
-        except RecordUnreadable:  # The store reports it, and it must not hold up the other sizes.
-            return self._times.longest_settling
-        if found is None:
-            return 0  # Nothing counts these files.
-        if size.is_settled is not None:
-            return self._times.longest_settling
-        group, _ = found
-        return self._times.lasting_growth if group.effective_end <= now else 0
+
+def _find_group(snapshot: Snapshot, shard_id: int) -> ShardGroup | None:
+    """Files without a group wait, too, because a restore or the repair of a record can give them one."""
+    with suppress(RecordUnreadable):  # The store reports it, and it must not hold up the other sizes.
+        return snapshot.find_group_of_shard(shard_id)
+    return None
 
 
 def _add_step(steps: list[_Step], new: _Step, least_distance: float) -> list[_Step]:

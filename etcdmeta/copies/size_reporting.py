@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
+import threading
 from collections.abc import Iterable, Mapping
+from itertools import islice
 from typing import NamedTuple
 
 from etcdmeta import clock
@@ -26,6 +28,8 @@ from etcdmeta.throttle import Throttle
 log = logging.getLogger(__name__)
 
 _IDLE_REST_PER_WORK = 200
+_REST_PER_READING = 20
+"""Each report goes through all files, so a node with very many makes fewer early ones."""
 MAX_ALLOWANCE = 100
 """Enough to follow a load of an hour into an empty node."""
 _LARGE_FRACTION = 0.05
@@ -80,9 +84,11 @@ class SizeReporting(NodeJob):
         self._actual: dict[int, int] = {}
         """What the metadata should say."""
         self._settling = SettledSizes(times, context.node_id)
-        self._settled: dict[int, int] = {}
-        """Of the copies whose actual size is greater."""
-        self._disk_read_at = -math.inf
+        self._settled_below: dict[int, int] = {}
+        """The settled sizes that are below the actual ones."""
+        self._readings = Throttle(_REST_PER_READING, longest=times.size_period)
+        self._repeated_readings = Throttle(_IDLE_REST_PER_WORK, shortest=times.size_period)
+        self._has_better_reading = False
         self._change = SizeChange()
         self._changed_at = -math.inf
         self._is_at_rest = False
@@ -121,12 +127,14 @@ class SizeReporting(NodeJob):
     async def _follow_disk(self, epoch: int) -> Sleep:
         if self._is_look_due():
             await self._look()
-        if not self._change.shard_ids:
+        if not (self._change.shard_ids or self._has_better_reading or self._repeated_readings.is_resting):
+            self._has_better_reading = await self._would_reading_differ()
+        shard_ids = self._change.shard_ids or list(islice(self._actual, 1 if self._has_better_reading else 0))
+        if not shard_ids:
             self._schedule.cancel_turns()
-        elif self._schedule.is_due(clock.monotonic(), self._choose_pace()):
-            disk = await self._context.threads.run(self._read_disk)
-            await self._context.threads.run(self._commit, epoch, self._change.shard_ids, disk)
-            self._change = SizeChange()
+        elif self._schedule.is_due(clock.monotonic(), self._choose_pace()) and not self._readings.is_resting:
+            await self._context.threads.run(self._commit, epoch, shard_ids, await self._read_disk())
+            self._change, self._has_better_reading = SizeChange(), False
             self._schedule.note_report(clock.monotonic())
         return Sleep(self._busy.rest_seconds, rest=self._busy.rest_seconds)
 
@@ -149,8 +157,6 @@ class SizeReporting(NodeJob):
         if has_news or answer != self._answer or began >= self._settling.due_at:
             self._answer = dict(answer)
             await self._context.threads.run(self._compare)
-        if not self._change.shard_ids and began >= self._disk_read_at + context.times.size_period:
-            await self._context.threads.run(self._compare_disk)
         self._is_at_rest = began - self._changed_at >= context.times.sizes_at_rest
         worked = clock.monotonic() - began
         self._busy.rest_after(worked)
@@ -169,38 +175,47 @@ class SizeReporting(NodeJob):
             if is_id and shard_id not in incomplete and (size := to_shard_size(answer)) is not None:
                 sizes[shard_id] = size
         self._settling.keep_only(self._answer.keys() - incomplete)
-        self._settled = self._settling.update(snapshot, sizes, self._context.clock.now(), clock.monotonic())
+        self._settled_below = self._settling.update(snapshot, sizes, self._context.clock.now(), clock.monotonic())
         if (actual := {shard_id: size.bytes for shard_id, size in sizes.items()}) != self._actual:
             self._actual, self._changed_at = actual, clock.monotonic()
 
         pages = snapshot.size_pages(self._context.node_id)
         reported = {shard_id: size for page in pages for shard_id, size in page.items()}
-        settled = {shard_id: size for page in pages for shard_id, size in page.settled.items()}
+        settled = {shard_id: size for page in pages for shard_id, size in (page.settled or {}).items()}
         self._change = compare_sizes(reported, actual)
-        if settled != self._settled:
-            shard_ids, is_large = compare_sizes(reported | settled, actual | self._settled)
+        if settled != self._settled_below:
+            shard_ids, is_large = compare_sizes(reported | settled, actual | self._settled_below)
             self._change = SizeChange(self._change.shard_ids | shard_ids, self._change.is_large or is_large)
 
-    def _compare_disk(self) -> None:
-        """Has a page written again if the stored reading does not confirm the sizes, and a new one would do better.
+    async def _would_reading_differ(self) -> bool:
+        """Whether the stored reading of the disk does not confirm the sizes, and a new one would judge them otherwise.
 
-        That reading may be from the middle of a compaction, from before a restore, or be missing.
+        That reading may be from the middle of a compaction, or be missing.
         """
-        stored = check_disk(self._context.store.latest(), self._context.node_id)
-        if self._actual and stored.unconfirmed_bytes:
-            new = stored._replace(disk=self._read_disk())
-            if new.is_believed != stored.is_believed or new.unconfirmed_bytes < stored.unconfirmed_bytes / 2:
-                self._change = SizeChange(frozenset({max(self._actual)}))
+        context = self._context
+        self._repeated_readings.rest_after(0)
+        stored = await context.threads.run(check_disk, context.store.latest(), context.node_id)
+        if not (self._actual and stored.unconfirmed_bytes):
+            return False
+        new = stored._replace(disk=await self._read_disk())
+        return new.is_believed != stored.is_believed or new.unconfirmed_bytes < stored.unconfirmed_bytes / 2
 
-    def _read_disk(self) -> DiskReading:
-        """Only the node's own agent knows the folder of the shards."""
-        internal, self._disk_read_at = self._context.store.internal, clock.monotonic()
-        return DiskReading() if internal.find_agent(self._context.node_id) is None else internal.read_disk()
+    async def _read_disk(self) -> DiskReading:
+        internal, began = self._context.store.internal, clock.monotonic()
+        if internal.find_agent(self._context.node_id) is None:
+            return DiskReading()  # Only the node's own agent knows the folder of the shards.
+        ended = threading.Event()
+        try:
+            return await self._context.threads.run(internal.read_disk, ended.is_set)
+        finally:
+            ended.set()
+            self._readings.rest_after(clock.monotonic() - began)
+            self._repeated_readings.rest_after(clock.monotonic() - began)
 
     def _commit(self, epoch: int, shard_ids: Iterable[int], disk: DiskReading) -> None:
         context, pages = self._context, set(map(page_of, shard_ids))
         context.read_as_member()  # A commit to an etcd that was just restored would fork the history.
         for command in ReportSizes.split(
-            context.node_id, epoch, pages, self._actual, settled=self._settled, **disk._asdict()
+            context.node_id, epoch, pages, self._actual, settled=self._settled_below, **disk._asdict()
         ):
             context.commits.execute(command)

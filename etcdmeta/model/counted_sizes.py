@@ -3,8 +3,8 @@
 - A shard counts with its smallest known serving copy, because another node may report too much.
 - That is its settled size, which `etcdmeta.copies.settling` follows. Only if an owner's disk is above the high
   watermark, it is the size at present: that disk cannot wait, and may have no room to compact.
-- The sizes of a node count as unknown if together they exceed what its disk has in use by far. Nobody can tell which of
-  them are wrong.
+- A node is not believed if its sizes together exceed what its disk has in use by far. Nobody can tell which of them
+  are wrong, so the size of a shard that has only such owners is unknown.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class DiskCheck(NamedTuple):
 
     @property
     def is_believed(self) -> bool:
-        return self.disk.used_bytes is None or self.reported_bytes <= _BELIEVED_FACTOR * self.disk.used_bytes
+        return self.disk.most_bytes is None or self.reported_bytes <= _BELIEVED_FACTOR * self.disk.most_bytes
 
     @property
     def unconfirmed_bytes(self) -> float:
@@ -78,12 +78,14 @@ class Counting:
     def __call__(self, shards: list[list[CopySize]]) -> CountedSize:
         size = settled = unknown = 0
         node_ids = set[int]()
-        for all_copies in shards:
-            if not (copies := [copy for copy in all_copies if copy.node_id not in self.unbelieved_nodes]):
+        for copies in shards:
+            owners = {copy.node_id for copy in copies}
+            if not (believed := owners - self.unbelieved_nodes):
                 unknown += 1
                 continue
-            owners, sizes, settled_sizes = zip(*copies, strict=True)
-            size += min(sizes)
-            settled += min(settled_sizes if self.full_nodes.isdisjoint(owners) else sizes)
-            node_ids.update(owners if min(sizes) else ())
+            least = min(copy.bytes for copy in copies)  # A doubt about one node must not make the shard larger.
+            waiting = [copy.settled_bytes for copy in copies if copy.settled_bytes is not None]
+            size += least
+            settled += min([least, *waiting]) if self.full_nodes.isdisjoint(owners) else least
+            node_ids.update(believed if least else ())
         return CountedSize(SizeTotal(size, unknown), settled, frozenset(node_ids))

@@ -99,6 +99,10 @@ class PolicyUsage:
         """Returns the usage after the deletion of these groups."""
         return replace(self, groups=[group for group in self.groups if group.id not in group_ids])
 
+    def forecast_excess(self) -> list[GroupSize]:
+        """Returns the most groups that retention deletes without an operator, now or when the sizes have settled."""
+        return max(([] if each.is_implausible else each.find_excess() for each in (self, self.once_settled())), key=len)
+
     def once_settled(self) -> PolicyUsage:
         """Returns the usage that follows if no size falls any more."""
         return replace(self, groups=[group._replace(settled_bytes=group.size.min_bytes) for group in self.groups])

@@ -11,11 +11,11 @@ from etcdmeta.model.size_record import DiskReading
 
 
 class CopySize(NamedTuple):
-    """What a node has reported for its copy of a shard."""
+    """What a node has reported for its copy of a shard. ``settled_bytes`` is None if it does not follow that."""
 
     node_id: int
     bytes: int
-    settled_bytes: int
+    settled_bytes: int | None
 
 
 class SizePage:
@@ -24,7 +24,7 @@ class SizePage:
     __slots__ = ("_shards", "_sizes", "disk", "largest", "settled", "total")
 
     def __init__(
-        self, shards: Sequence[int], sizes: Sequence[int], settled: Mapping[int, int], disk: DiskReading
+        self, shards: Sequence[int], sizes: Sequence[int], settled: Mapping[int, int] | None, disk: DiskReading
     ) -> None:
         self._shards = array("Q", shards[: len(sizes)])
         self._sizes = array("Q", sizes)

@@ -29,12 +29,12 @@ class DiskReading(NamedTuple):
     """What a node has found on its disk, without asking its engine. None is unknown.
 
     - ``found_bytes``: what the files below the folder of its shards take. They confirm sizes.
-    - ``used_bytes``: the most that its shards can take. That is the same if they are known to be in this folder, and
+    - ``most_bytes``: the most that its shards can take. That is the same if they are known to be in this folder, and
       otherwise all that the disk has in use.
     """
 
     found_bytes: int | None = None
-    used_bytes: int | None = None
+    most_bytes: int | None = None
 
 
 class SizeReport(Record):
@@ -43,7 +43,8 @@ class SizeReport(Record):
     The size of a copy that is not listed is unknown. A node also lists its leftover files.
 
     - ``settled``: by shard id, the settled size of each copy for which that is below its size.
-    - ``found_bytes``, ``used_bytes``: the `DiskReading` of the whole node. That of its newest page counts.
+    - ``has_settled``: whether the node follows that at all.
+    - ``found_bytes``, ``most_bytes``: the `DiskReading` of the whole node. That of its newest page counts.
     """
 
     node_id: Id
@@ -51,8 +52,9 @@ class SizeReport(Record):
     shards: tuple[int, ...] = ()
     sizes: tuple[int, ...] = ()
     settled: FrozenMapping[int, int] = Field(default_factory=dict, validate_default=True)
+    has_settled: bool = False
     found_bytes: int | None = None
-    used_bytes: int | None = None
+    most_bytes: int | None = None
 
 
 def page_of(shard_id: int) -> int:

@@ -833,8 +833,9 @@ class Snapshot:
         if (row := self.tables.sizes.get((node_id, number))) is None:
             return None
         page = self._size_page(row, node_id, number)
-        size = page.get(shard_id)
-        return None if size is None else CopySize(node_id, size, min(size, page.settled.get(shard_id, size)))
+        if (size := page.get(shard_id)) is None:
+            return None
+        return CopySize(node_id, size, None if page.settled is None else page.settled.get(shard_id, size))
 
     def size_pages(self, node_id: int) -> list[SizePage]:
         """The pages of a node's sizes, in the order in which it has written them."""

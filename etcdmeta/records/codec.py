@@ -539,7 +539,7 @@ class RecordDecoder:
     def size_page(self, row: Row) -> SizePage:
         report = pb.SizeReport.FromString(row[0])
         disk = DiskReading(*(getattr(report, name) if report.HasField(name) else None for name in DiskReading._fields))
-        return SizePage(report.shards[:], report.sizes[:], dict(report.settled), disk)
+        return SizePage(report.shards[:], report.sizes[:], dict(report.settled) if report.has_settled else None, disk)
 
     def named_id(self, row: Row) -> int:
         return pb.NameRef.FromString(row[0]).id

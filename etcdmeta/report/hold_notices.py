@@ -131,8 +131,8 @@ def describe_release(snapshot: Snapshot) -> list[str]:
         risks.append(f"{pluralize(len(plans), 'plan')} will continue: {list_some(plans)}")
     if expired := sum(1 for _ in expired_groups(snapshot, time.time_ns())):
         risks.append(f"retention will delete {pluralize(expired, 'shard group')}, by the restored policies")
-    usages = (measure_usage(policy, time.time_ns()).once_settled() for policy in snapshot.policies_with_max_size())
-    if excess := sum(len(usage.find_excess()) for usage in usages if not usage.is_implausible):
+    usages = (measure_usage(policy, time.time_ns()) for policy in snapshot.policies_with_max_size())
+    if excess := sum(len(usage.forecast_excess()) for usage in usages):
         groups = pluralize(excess, "shard group")
         risks.append(f"retention will delete {groups} for a max size, and the nodes will delete their files at once")
     if any(node.uses_gate for node in snapshot.nodes()):

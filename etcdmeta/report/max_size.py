@@ -31,8 +31,8 @@ def needs_consent(policy: PolicyView, max_size: int, now: int) -> bool:
         return False
     if not policy.max_size or max_size < policy.max_size:
         return True
-    before, after = (measure_usage(policy, now, size).once_settled() for size in (policy.max_size, max_size))
-    return before.is_implausible and not after.is_implausible and bool(after.find_excess())
+    before, after = measure_usage(policy, now), measure_usage(policy, now, max_size)
+    return len(after.forecast_excess()) > len(before.forecast_excess())
 
 
 def describe_new_max_size(policy: PolicyView, usage: PolicyUsage) -> str:

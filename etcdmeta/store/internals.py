@@ -50,6 +50,10 @@ def _find_no_agent(_node_id: int) -> None:
     return None
 
 
+def _read_no_disk(_is_cancelled: Callable[[], bool]) -> DiskReading:
+    return DiskReading()
+
+
 @dataclass
 class StoreInternals:
     """The value of ``MetaStore.internal``. It is for etcdmeta's own packages, and may change in any release."""
@@ -65,8 +69,8 @@ class StoreInternals:
     """The real time, for all that works with this store. An agent sets one that other nodes can correct."""
     find_agent: Callable[[int], NodeAgent | None] = _find_no_agent
     """Returns the agent of the node with this id, if this is its store."""
-    read_disk: Callable[[], DiskReading] = DiskReading
-    """Goes through the files of that agent's node, if it reports its disk. Blocks."""
+    read_disk: Callable[[Callable[[], bool]], DiskReading] = _read_no_disk
+    """Goes through the files of that agent's node, if it reports its disk. See `disk_monitor.read_disk`."""
     tokens: tuple[str, ...] = field(default=(), repr=False)
     """The nodes' tokens for all that works with this store and asks an agent itself."""
 

@@ -208,10 +208,11 @@ def test_a_walk_counts_each_block_once_and_follows_no_link(disk, tmp_path):
 def test_the_files_limit_the_sizes_only_if_no_shard_can_be_elsewhere(disk, has_all_shards):
     size, watched = disk.write("7", 8), WatchedDisk(disk.folder, has_all_shards)
     (disk.folder.parent / "snapshot").hardlink_to(disk.folder / "7")
-    assert read_disk(watched, Mock()) == (size, size if has_all_shards else disk.used * BLOCK)
+    assert read_disk(watched, bool) == (size, size if has_all_shards else disk.used * BLOCK)
+    assert read_disk(watched, lambda: True) == (None, None)
     (disk.folder / "8").symlink_to("..")
-    assert read_disk(watched, Mock()).used_bytes == disk.used * BLOCK
-    assert read_disk(watched._replace(folder=disk.folder / "missing"), Mock()) == (None, None)
+    assert read_disk(watched, bool).most_bytes is None
+    assert read_disk(watched._replace(folder=disk.folder / "missing"), bool) == (None, None)
 
 
 def test_the_size_of_the_files_follows_a_large_change_and_never_exceeds_the_used_space(disk, scene):

@@ -167,7 +167,7 @@ def test_a_confirmation_deletes_only_the_groups_that_it_has_shown_and_that_are_s
 def report_again(cluster, node_id, settled=None, disk=None):
     """Repeats a node's sizes. ``settled`` is by shard id, and ``disk`` is what its files take."""
     sizes, epoch = cluster.snapshot.copy_sizes(node_id), cluster.snapshot.position.epoch
-    cluster.run(*ReportSizes.split(node_id, epoch, [0], sizes, settled=settled, found_bytes=disk, used_bytes=disk))
+    cluster.run(*ReportSizes.split(node_id, epoch, [0], sizes, settled=settled, found_bytes=disk, most_bytes=disk))
 
 
 def fill_disk(cluster, node_id, per_cent):
@@ -187,7 +187,9 @@ def test_only_settled_sizes_delete_groups_or_stop_retention(settled, deleted):
     cluster = make_resent(*[450] * 5, settled=settled)
     usage = describe_usage(cluster.snapshot.policy("metrics"), cluster.now)
     assert "uses 2.2 KiB of its max size of 1000 B (1.2 KiB not settled yet)" in usage
-    assert (warn(cluster), expire(cluster)) == ([], deleted)
+    (warning,) = warn(cluster)
+    assert "has 2.2 KiB, above its max size of 1000 B: retention waits for 1.2 KiB to settle" in warning
+    assert expire(cluster) == deleted
 
 
 def test_only_the_full_disk_of_an_owner_does_not_wait_and_the_policy_then_just_fits():
@@ -195,7 +197,7 @@ def test_only_the_full_disk_of_an_owner_does_not_wait_and_the_policy_then_just_f
     (stranger,) = cluster.add_nodes(1)
     fill_disk(cluster, stranger, 99)
     fill_disk(cluster, 1, 90)
-    assert expire(cluster) == []
+    assert (warn(cluster), expire(cluster)) == ([], [])
     fill_disk(cluster, 1, 91)
     assert expire(cluster) == [1]
 
@@ -207,8 +209,21 @@ def test_a_new_max_size_shows_what_goes_when_the_sizes_settle():
     question = describe_new_max_size(policy, measure_usage(policy, cluster.now, LIMIT))
     assert "no shard group of metrics.autogen is deleted now" in question
     assert "if that part stays, retention deletes 2 shard groups for it later (800 B, 2026-11-23" in question
+
+
+def test_a_raise_and_a_release_name_the_deletions_of_now_and_of_later():
+    """No disk confirms the sizes. They add up to 2,500, of which 1,500 are settled."""
+    cluster = make_resent(*[250] * 10, settled=[150] * 10)
+    assert any("will delete 4 shard groups for a max size" in risk for risk in describe_release(cluster.snapshot))
     cluster.alter_policy(max_size=500)
-    assert needs_consent(cluster.snapshot.policy("metrics"), LIMIT, cluster.now)  # Until then, it would be stopped.
+    raises = [needs_consent(cluster.snapshot.policy("metrics"), size, cluster.now) for size in (700, 1000, 2000, 2500)]
+    assert raises == [False, True, True, False]
+
+
+def test_a_doubt_about_one_node_makes_no_shard_larger():
+    cluster = make_cluster(400, 400, 400)
+    report_again(cluster, 1, {1: 0}, disk=1)
+    assert expire(cluster) == []
 
 
 @pytest.mark.parametrize(
@@ -244,7 +259,7 @@ def test_sizes_that_far_exceed_the_disk_do_not_count_even_on_a_full_one(disks, d
 def test_the_newest_page_has_the_reading_of_the_disk():
     cluster = make_cluster(400, 400, 400, replicas=1)
     epoch = cluster.snapshot.position.epoch
-    cluster.run(*ReportSizes.split(1, epoch, [1], {5000: 1}, found_bytes=1, used_bytes=1))
+    cluster.run(*ReportSizes.split(1, epoch, [1], {5000: 1}, found_bytes=1, most_bytes=1))
     assert expire(cluster) == []
     report_again(cluster, 1, disk=1201)
     assert expire(cluster) == [1]

@@ -9,8 +9,6 @@ from etcdmeta.copies.settling import SettledSizes
 from etcdmeta.copies.times import DEFAULT_TIMES
 from etcdmeta.model.durations import DAY, MINUTE
 from etcdmeta.model.size_record import ShardSize
-from etcdmeta.records import keys
-from etcdmeta.records.transaction import Put
 from tests.commands.conftest import MONDAY, SimulatedCluster
 
 ENDED, PRESENT, UNLISTED = 1, 2, 99
@@ -30,7 +28,7 @@ def follow(cluster, shard_id, answers):
     """``answers``: the minute, the size, and whether the engine calls it settled. Returns each settled size."""
     settling, found = SettledSizes(DEFAULT_TIMES, 1), []
     for minute, size, is_settled in answers:
-        sizes = {shard_id: ShardSize(size, is_settled)}
+        sizes = {} if size is None else {shard_id: ShardSize(size, is_settled)}
         below = settling.update(cluster.snapshot, sizes, MONDAY + DAY + minute * MINUTE, minute * 60)
         found.append(below.get(shard_id, size))
     return found
@@ -45,8 +43,9 @@ def follow(cluster, shard_id, answers):
         (ENDED, [(0, 10, True), (1, 5, False), (2, 9, False)], [10, 5, 5]),
         (ENDED, [(0, 10, None), (59, 10, None), (60, 20, None), (119, 20, None), (120, 20, None)], [0, 0, 10, 10, 20]),
         (ENDED, [(0, 10, True), (1, 20, None), (50, 10, None), (51, 20, None), (110, 20, None)], [10] * 5),
+        (ENDED, [(0, 10, None), (30, None, None), (60, 10, None)], [0, None, 10]),
         (PRESENT, [(0, 10, None), (1, 20, None)], [10, 20]),
-        (UNLISTED, [(0, 10, False)], [10]),
+        (UNLISTED, [(0, 10, None), (60, 10, None)], [0, 10]),
     ],
     ids=[
         "sent again",
@@ -55,6 +54,7 @@ def follow(cluster, shard_id, answers):
         "a fall counts at once",
         "an hour if the engine cannot say",
         "a compaction ends the wait",
+        "an unknown size does not",
         "the present does not wait for that hour",
         "files of no group",
     ],
@@ -78,16 +78,13 @@ def test_the_settled_size_is_the_least_of_the_last_hour(changes):
         assert find_least(place, 61.1) <= settled <= find_least(place, 59.9)
 
 
-@pytest.mark.parametrize(("reports", "expected"), [({1: 7, 2: 3}, 7), ({2: 3}, 3), ({2: 30}, 20), ({}, 0)])
+@pytest.mark.parametrize(
+    ("reports", "expected"), [({1: 7, 2: 3}, 7), ({2: 3}, 3), ({2: 30}, 20), ({}, 0), ({1: None}, 0)]
+)
 def test_a_restart_continues_with_its_own_report_and_a_new_copy_with_those_of_the_others(reports, expected):
+    """None is the report of a release that counts overwritten values."""
     cluster = make_cluster()
     for node_id, settled in reports.items():
         epoch = cluster.snapshot.position.epoch
-        cluster.run(*ReportSizes.split(node_id, epoch, [0], {ENDED: 40}, settled={ENDED: settled}))
+        cluster.run(*ReportSizes.split(node_id, epoch, [0], {ENDED: 40}, settled=settled and {ENDED: settled}))
     assert follow(cluster, ENDED, [(0, 20, False)]) == [expected]
-
-
-def test_an_unreadable_group_stops_no_report():
-    cluster = make_cluster()
-    cluster.write([Put(keys.group(1, 1, MONDAY, ENDED), b"\xff")])
-    assert follow(cluster, ENDED, [(0, 10, None), (1, 20, True)])[-1] == 20

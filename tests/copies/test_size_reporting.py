@@ -89,7 +89,7 @@ def test_a_reading_of_the_disk_that_refutes_the_sizes_is_repeated(rig, node, mon
     """It may have come before the file system counted the blocks."""
     readings = [DiskReading(10, 10)]
     monkeypatch.setattr(node.store.internal, "find_agent", lambda _: SimpleNamespace(fence=None))
-    monkeypatch.setattr(node.store.internal, "read_disk", lambda: readings[-1])
+    monkeypatch.setattr(node.store.internal, "read_disk", lambda _: readings[-1])
     disk = Disk(node, {1: ShardSize(100, is_settled=True)})
     disk.wait_for_report({1: 100, 2: 0, 3: 0})
     disk.wait_for_looks()

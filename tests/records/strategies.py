@@ -273,7 +273,8 @@ RECORDS: dict[type[Record], st.SearchStrategy[Record]] = {
         sizes=st.lists(ids, max_size=3).map(tuple),
         settled=st.dictionaries(ids, ids, max_size=3),
         found_bytes=_optional(ids),
-        used_bytes=_optional(ids),
+        most_bytes=_optional(ids),
+        has_settled=st.booleans(),
     ),
     NodeStarts: st.builds(
         NodeStarts,

@@ -95,7 +95,7 @@ NUMBERS = {
     "shard_size", "shards_per_group", "source", "starts", "target", "total", "undoes", "users", "version",
     "max_size", "withheld_rows", "asked_revision", "answered_revision", "start_id", "stopped_id",
     "series", "shards", "values", "sent_tombstones", "times", "database_id", "holder",
-    "known_epoch", "known_generation", "found_bytes", "used_bytes",
+    "known_epoch", "known_generation", "found_bytes", "most_bytes",
 }  # fmt: skip
 
 

@@ -86,7 +86,7 @@ def fill_newest_cluster(store):
     _verify_shards(store)
     _list_leftovers(store)
     epoch = store.snapshot().position.epoch
-    store.execute(*ReportSizes.split(1, epoch, [0], {1: 9}, settled={1: 5}, found_bytes=10, used_bytes=20))
+    store.execute(*ReportSizes.split(1, epoch, [0], {1: 9}, settled={1: 5}, found_bytes=10, most_bytes=20))
     _write_directly(store)
 
 

@@ -64,7 +64,8 @@ class BaseStorage(ABC):
         Leave out temporary files, those that were set aside, and any that you have not written.
 
         Be quick, and read no rows. This overlaps all other calls, even `drop`. None, or any exception, only means that
-        the size is unknown. For many small files, count their blocks (``st_blocks * 512``), but at least their length.
+        the size is unknown. Count the blocks (``st_blocks * 512``) of files that are many and small, sparse, or on a
+        file system that compresses.
         """
         return None
 

@@ -400,7 +400,7 @@ class LeftoverBatch(_message.Message):
     def __init__(self, delete_at: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ..., gave_intact_rows: _Optional[bool] = ...) -> None: ...
 
 class SizeReport(_message.Message):
-    __slots__ = ("shards", "sizes", "settled", "found_bytes", "used_bytes")
+    __slots__ = ("shards", "sizes", "settled", "has_settled", "found_bytes", "most_bytes")
     class SettledEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -411,14 +411,16 @@ class SizeReport(_message.Message):
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     SIZES_FIELD_NUMBER: _ClassVar[int]
     SETTLED_FIELD_NUMBER: _ClassVar[int]
+    HAS_SETTLED_FIELD_NUMBER: _ClassVar[int]
     FOUND_BYTES_FIELD_NUMBER: _ClassVar[int]
-    USED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MOST_BYTES_FIELD_NUMBER: _ClassVar[int]
     shards: _containers.RepeatedScalarFieldContainer[int]
     sizes: _containers.RepeatedScalarFieldContainer[int]
     settled: _containers.ScalarMap[int, int]
+    has_settled: bool
     found_bytes: int
-    used_bytes: int
-    def __init__(self, shards: _Optional[_Iterable[int]] = ..., sizes: _Optional[_Iterable[int]] = ..., settled: _Optional[_Mapping[int, int]] = ..., found_bytes: _Optional[int] = ..., used_bytes: _Optional[int] = ...) -> None: ...
+    most_bytes: int
+    def __init__(self, shards: _Optional[_Iterable[int]] = ..., sizes: _Optional[_Iterable[int]] = ..., settled: _Optional[_Mapping[int, int]] = ..., has_settled: _Optional[bool] = ..., found_bytes: _Optional[int] = ..., most_bytes: _Optional[int] = ...) -> None: ...
 
 class User(_message.Message):
     __slots__ = ("id", "name", "admin")
