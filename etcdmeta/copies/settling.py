@@ -51,7 +51,7 @@ class SettledSizes:
         for shard_id, size in sizes.items():
             settled, steps = self._settled.get(shard_id), self._steps.pop(shard_id, [])
             has_grown = not size.is_settled and size.bytes > (settled or 0)
-            if has_grown and (wait := self._choose_wait(_find_group(snapshot, shard_id), size, now)):
+            if has_grown and (wait := self._choose_wait(snapshot, shard_id, size, now)):
                 if settled is None:
                     settled = min(size.bytes, self._find_reported(snapshot, shard_id))
                 steps = _add_step(steps, _Step(size.bytes, seconds), wait / _STEPS_PER_WAIT)
@@ -69,9 +69,10 @@ class SettledSizes:
             del self._settled[shard_id]
             self._steps.pop(shard_id, None)
 
-    def _choose_wait(self, group: ShardGroup | None, size: ShardSize, now: int) -> float:
+    def _choose_wait(self, snapshot: Snapshot, shard_id: int, size: ShardSize, now: int) -> float:
         if size.is_settled is not None:
             return self._times.longest_settling
+        group = _find_group(snapshot, shard_id)
         return 0 if group is not None and now < group.effective_end else self._times.lasting_growth
 
     def _find_reported(self, snapshot: Snapshot, shard_id: int) -> int:
