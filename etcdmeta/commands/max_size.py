@@ -76,6 +76,8 @@ class ExpireBySize(Command):
             )
             delete_copy_progress(builder, group)
         summary = _describe_deletion(name, usage, due[: len(step)])
+        if len(step) < len(due):
+            summary += f"; further steps delete {len(due) - len(step):,} more"
         return builder.build(summary, {"group_ids": [group.id for group in step]}, more=len(step) < len(due))
 
     def _find_due(self, usage: PolicyUsage) -> list[GroupSize]:

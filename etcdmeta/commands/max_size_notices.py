@@ -73,7 +73,7 @@ def _describe_large_groups(snapshot: Snapshot, policy_name: str, settings: Reten
         command = f"etcdmeta rp alter {quote_arguments(policy_name, options='--shard-size off')}"
         yield (
             f"the shard size of {policy_name} is too large for its max size of {format_size(settings.max_size)}: "
-            f"retention deletes whole groups, and one of {pluralize(count, 'shard')} can have "
+            f"retention deletes whole groups, and a group of {pluralize(count, 'shard')} can have "
             f"{format_size(group_size)}; to keep groups below a tenth of the max size: `{command}`"
         )
 
@@ -108,11 +108,18 @@ def explain_excess(policy: PolicyView, now: int) -> list[str]:
     return warnings
 
 
+def explain_waiting(policy: PolicyView, usage: PolicyUsage) -> list[str]:
+    """Returns why a policy loses no group now, although its reported sizes may exceed its max size."""
+    unsettled = [_describe_unsettled(policy, usage)] if usage.once_settled().find_excess() else []
+    return [*_describe_unbelieved(policy, usage), *unsettled]
+
+
 def _describe_unsettled(policy: PolicyView, usage: PolicyUsage) -> str:
     size, unsettled = usage.size.min_bytes, usage.size.min_bytes - usage.settled_bytes
     return (
         f"{_name(policy)} has {format_size(size)}, above its max size of {format_size(usage.max_size)}: retention "
-        f"waits for {format_size(unsettled)} to settle, and then deletes the oldest groups for what is left of that"
+        f"waits for {format_size(unsettled)} to settle; if the policy is still too large then, it loses its oldest "
+        "groups"
     )
 
 
@@ -138,12 +145,15 @@ def _find_cause(policy: PolicyView, usage: PolicyUsage, now: int) -> str:
 def _describe_doubt(policy: PolicyView, usage: PolicyUsage) -> str:
     """Returns what an operator must do about a policy that has more than twice its max size."""
     node_ids = {node_id for node_id, unconfirmed in usage.unconfirmed.items() if unconfirmed}
+    reported, disk = check_disk(policy.snapshot, first := min(node_ids))
+    found = "no disk" if disk.found_bytes is None else f"{format_size(disk.found_bytes)} of files"
     sizes = f"etcdmeta shard status --rp {quote_word(_name(policy))} --sort size"
     delete = f"etcdmeta group delete --expired {quote_arguments(_name(policy))}"
     return (
         "retention deletes nothing above twice the max size, because no disk confirms the sizes of "
-        f"{name_nodes(node_ids)}; if those in `{sizes}` are right, `{delete}` deletes the oldest "
-        f"{pluralize(len(usage.find_excess()), 'shard group')}"
+        f"{name_nodes(node_ids)} ({name_nodes([first])} reports {format_size(reported)} of shards, and {found}); "
+        f"if those in `{sizes}` are wrong, correct the engine; otherwise raise the max size, or let `{delete}` delete "
+        f"the oldest {pluralize(len(usage.find_excess()), 'shard group')}"
     )
 
 
@@ -195,14 +205,14 @@ def _describe_unbelieved(policy: PolicyView, usage: PolicyUsage) -> list[str]:
     return [
         f"the max size of {_name(policy)} does not count the sizes of {name_nodes(usage.unbelieved_nodes)}, which "
         f"cannot be right: {name_nodes([first])} reports {format_size(reported)}, but has only "
-        f"{format_size(disk.most_bytes or 0)} on its disk; let its engine count only the blocks of a shard's files"
+        f"{format_size(disk.most_bytes or 0)} on its disk; correct how its engine measures shards"
     ]
 
 
 def _describe_unequal_copies(policy: PolicyView, usage: PolicyUsage) -> Iterator[str]:
-    """Yields a warning if the largest copies exceed the max size, and have half of it more than those that count."""
+    """Yields a warning if the largest settled copies exceed the max size, and have half of it more than the least."""
     least = usage.size.min_bytes + add_up(usage.future).min_bytes
-    largest = _add_up_largest_copies(policy)
+    largest = least + sum(group.surplus_bytes for group in (*usage.groups, *usage.future))
     if largest > usage.max_size and largest - least > usage.max_size // 2:
         yield (
             f"the copies of {_name(policy)} differ in size: the smallest, which its max size of "

@@ -52,10 +52,15 @@ def _check_disk(snapshot: Snapshot, node_id: int) -> DiskCheck:
 
 
 class CountedSize(NamedTuple):
-    """One copy of each shard of a group. ``node_ids``: the nodes whose reports give it bytes."""
+    """One copy of each shard of a group.
+
+    - ``surplus_bytes``: by how much other copies are larger, although they have settled.
+    - ``node_ids``: the nodes whose reports give it bytes.
+    """
 
     size: SizeTotal
     settled_bytes: int
+    surplus_bytes: int
     node_ids: frozenset[int]
 
 
@@ -76,7 +81,7 @@ class Counting:
         )
 
     def __call__(self, shards: list[list[CopySize]]) -> CountedSize:
-        size = settled = unknown = 0
+        size = settled = surplus = unknown = 0
         node_ids = set[int]()
         for copies in shards:
             owners = {copy.node_id for copy in copies}
@@ -84,8 +89,9 @@ class Counting:
                 unknown += 1
                 continue
             least = min(copy.bytes for copy in copies)  # A doubt about one node must not make the shard larger.
-            waiting = [copy.settled_bytes for copy in copies if copy.settled_bytes is not None]
+            settled_sizes = [copy.bytes if copy.settled_bytes is None else copy.settled_bytes for copy in copies]
             size += least
-            settled += min([least, *waiting]) if self.full_nodes.isdisjoint(owners) else least
+            settled += min(least, *settled_sizes) if self.full_nodes.isdisjoint(owners) else least
+            surplus += max(least, *settled_sizes) - least
             node_ids.update(believed if least else ())
-        return CountedSize(SizeTotal(size, unknown), settled, frozenset(node_ids))
+        return CountedSize(SizeTotal(size, unknown), settled, surplus, frozenset(node_ids))

@@ -35,13 +35,17 @@ _TOLERATED_PART: Final = 0.1
 
 
 class GroupSize(NamedTuple):
-    """A live group with one copy of each of its shards. ``end`` is its original end, also if it is truncated."""
+    """A live group with one copy of each of its shards. ``end`` is its original end, also if it is truncated.
+
+    `CountedSize` describes the sizes.
+    """
 
     id: int
     start: int
     end: int
     size: SizeTotal
     settled_bytes: int
+    surplus_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,9 +144,9 @@ def measure_usage(policy: PolicyView, now: int, max_size: int = 0) -> PolicyUsag
 def _measure_groups(policy: PolicyView, counting: Counting) -> tuple[Sequence[GroupSize], set[int]]:
     groups, node_ids = [], set[int]()
     for span in policy.spans(original=True):
-        counted = policy.snapshot.derive_from_group_sizes(span.id, counting)
-        groups.append(GroupSize(span.id, span.start, span.end, counted.size, counted.settled_bytes))
-        node_ids |= counted.node_ids
+        size, settled, surplus, owners = policy.snapshot.derive_from_group_sizes(span.id, counting)
+        groups.append(GroupSize(span.id, span.start, span.end, size, settled, surplus))
+        node_ids |= owners
     return sorted(groups, key=lambda group: (group.end, -group.start, -group.id)), node_ids
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from etcdmeta.model.max_size import GroupSize, PolicyUsage, add_up, find_oldest_time, measure_usage
-from etcdmeta.model.names import format_policy, format_size, pluralize
+from etcdmeta.model.names import format_policy, format_size, name_nodes, pluralize
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.report.size_text import describe_total, format_size_cell
 from etcdmeta.report.text import format_period, format_period_start
@@ -83,6 +83,8 @@ def _describe_size(usage: PolicyUsage) -> str:
     if later := usage.once_settled().find_excess()[len(usage.find_excess()) :]:
         groups = pluralize(len(later), "shard group")
         text += f"; if that part stays, retention deletes {groups} for it later ({_describe_extent(later)})"
+    if usage.unbelieved_nodes:
+        text += f"; the sizes of {name_nodes(usage.unbelieved_nodes)} do not count, because they exceed the disks"
     if usage.size.unknown:
         text += "; more groups can be deleted when all sizes are known"
     return text

@@ -220,6 +220,14 @@ def test_a_raise_and_a_release_name_the_deletions_of_now_and_of_later():
     assert raises == [False, True, True, False]
 
 
+def test_a_copy_that_has_not_settled_yet_does_not_differ_in_size():
+    cluster = make_cluster(300, 300, 300)
+    for group in cluster.snapshot.groups():
+        report(cluster, group, 900, owner=[owner.node_id for owner in group.shards[0].owners].index(1))
+    report_again(cluster, 1, dict.fromkeys((1, 2, 3), 300))
+    assert warn(cluster) == []
+
+
 def test_a_doubt_about_one_node_makes_no_shard_larger():
     cluster = make_cluster(400, 400, 400)
     report_again(cluster, 1, {1: 0}, disk=1)
@@ -240,7 +248,7 @@ def test_above_twice_the_max_size_the_disks_must_confirm_the_sum(disks, deleted,
     for node_id, disk in enumerate(disks, start=1):
         report_again(cluster, node_id, disk=disk)
     assert expire(cluster) == deleted
-    assert [f"no disk confirms the sizes of {doubted};" in warning for warning in warn(cluster)] == [True] * bool(
+    assert [f"no disk confirms the sizes of {doubted} (" in warning for warning in warn(cluster)] == [True] * bool(
         doubted
     )
 

@@ -26,6 +26,7 @@ from etcdmeta.commands.group_maintenance import (
     UntruncateShardGroups,
 )
 from etcdmeta.commands.max_size import ExpireBySize, expire_shown_groups
+from etcdmeta.commands.max_size_notices import explain_waiting
 from etcdmeta.errors import InvalidInput
 from etcdmeta.model.durations import parse_typed_duration
 from etcdmeta.model.entities import ShardGroup
@@ -312,6 +313,8 @@ def _prepare_excess(
         usage, database = measure_usage(policy, now).without(expired), policy.database.name
         command = expire_shown_groups(database, policy.name, usage, now)
         if command is None:
+            for reason in explain_waiting(policy, usage):
+                session.note(reason, level="warning")
             continue
         if usage.is_implausible and (database, policy.name) not in named:
             policy_argument = quote_arguments(format_policy(database, policy.name))

@@ -27,10 +27,10 @@ def store(etcd_cli, etcd_cluster, etcd_prefix):
         yield store
 
 
-def report_sizes(store, size):
+def report_sizes(store, size, **options):
     snapshot = store.read_consistent()
     sizes = {shard.id: size for group in snapshot.groups() for shard in group.shards}
-    store.execute_all(list(ReportSizes.split(1, snapshot.position.epoch, [0], sizes)))
+    store.execute_all(list(ReportSizes.split(1, snapshot.position.epoch, [0], sizes, **options)))
 
 
 def list_groups(store):
@@ -69,6 +69,15 @@ def test_a_raise_needs_consent_only_if_it_lets_retention_resume(etcd_cli, store)
     refused = etcd_cli(*alter, "400MiB")
     assert (refused.code, "loses 2 of its 6 shard groups" in read_words(refused)) == (2, True)
     assert etcd_cli(*alter, "600MiB").code == 0
+    assert len(list_groups(store)) == 6
+
+
+def test_no_command_deletes_for_sizes_that_have_not_settled_and_each_says_so(etcd_cli, store):
+    report_sizes(store, 100 * MIB, settled=dict.fromkeys(range(1, 7), 50 * MIB))
+    question = read_words(etcd_cli("rp", "alter", "d.autogen", "--max-size", "400MiB"))
+    assert "600 MiB (300 MiB not settled yet); if that part stays, retention deletes 2 shard groups" in question
+    assert etcd_cli("rp", "alter", "d.autogen", "--max-size", "400MiB", "--yes").code == 0
+    assert "waits for 300 MiB to settle" in read_words(etcd_cli("group", "delete", "--expired", "d.autogen", "--yes"))
     assert len(list_groups(store)) == 6
 
 
