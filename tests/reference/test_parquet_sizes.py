@@ -143,16 +143,18 @@ def test_a_pause_frees_overwritten_rows_and_the_size_is_not_settled_before(tmp_p
 
 
 LOADS = {
-    "appends": make_rows(range(BLOCKS)),
-    "one time": make_rows([0], hosts=range(4000)),
-    "series by series": [each for host in range(HOSTS) for each in make_rows(range(BLOCKS), host, [host])],
+    "appends": [(range(BLOCKS), range(HOSTS))],
+    "one time": [([0], range(4000)), ([0], range(4000, 5000))],
+    "series by series": [(range(BLOCKS), [host]) for host in range(HOSTS)],
 }
+"""The times and hosts of the rows between two pauses."""
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("load", ["appends", "one time", soak("series by series")])
 def test_a_shard_comes_to_rest_and_neither_a_restart_nor_a_few_late_rows_wake_it(tmp_path, load):
-    storage = restart(make_shard(tmp_path, LOADS[load]))
+    for number, (times, hosts) in enumerate(LOADS[load]):
+        storage = restart(make_shard(tmp_path, make_rows(times, 10 + number, hosts)))
     size = storage.shard_bytes(SHARD)
     with counting_bytes() as work:
         assert pause(storage) == [size, size]
@@ -176,11 +178,15 @@ def test_appends_are_read_only_to_be_merged(tmp_path):
     take_sample.assert_not_called()
 
 
-STEADY = {"a long range": (range(ONE_BLOCK), range(HOSTS)), "one time": ([0], range(ONE_BLOCK * HOSTS))}
+STEADY = {
+    "small files": (range(TINY), range(HOSTS)),
+    "a long range": (range(ONE_BLOCK), range(HOSTS)),
+    "one time": ([0], range(ONE_BLOCK * HOSTS)),
+}
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("pattern", [soak("a long range"), "one time"])
+@pytest.mark.parametrize("pattern", ["small files", soak("a long range"), "one time"])
 def test_steady_overwrites_take_bounded_space_and_work(tmp_path, rng, pattern):
     times, hosts = STEADY[pattern]
     storage = make_shard(tmp_path, make_rows(times, 0, hosts))
