@@ -24,6 +24,7 @@ from tests.rigs.times import quick_size_times
 from tests.rigs.waiting import TIMEOUT, wait_until
 from tests.stress.full_disks import small_disk
 from tests.stress.hurried_node import HURRIED_PROGRAM, LEAST_LENGTH
+from tests.stress.mixed_load import report_roomy_disks
 
 pytestmark = pytest.mark.long
 
@@ -204,59 +205,106 @@ KIB = 1024
 
 
 class MisreportingStorage(MemoryStorage):
-    """Reports a KiB for each row, times ``factor``."""
+    """Reports a KiB for each row, times ``factor``, and calls that settled."""
 
     factor = 1
 
     def shard_bytes(self, shard_id):
         return len(self.rows[shard_id]) * KIB * self.factor
 
+    def is_size_settled(self, _shard_id):
+        return True
 
-def test_no_group_is_deleted_while_an_engine_reports_a_thousand_times_its_sizes(
-    etcd_cluster, etcd_prefix, tmp_path, monkeypatch
-):
-    """With one replica, no other copy contradicts it. Each group has one row, so the max size is that of ten."""
+
+class WrongSizes:
+    """A policy with one replica, so that no other copy contradicts the node. Each of ``times`` has its own group."""
+
+    def __init__(self, cluster, max_size):
+        self.cluster = cluster
+        folder = cluster.folder / "node-0" / "shards"
+        (self.node,) = cluster.start_nodes(1, storage=MisreportingStorage, config={"disk": folder})
+        (self._leader,) = cluster.start_nodes(1, config={"services": ("retention",)})
+        cluster.store.label_node(self.node.node_id, {"shards": "yes"})
+        layout = {"replicas": 1, "group_duration": "1h", "node_selector": "shards=yes"}
+        cluster.store.create_database("db", max_size=max_size, **layout)
+        self._passes, now = Passes("retention"), time.time_ns()
+        self.times = [now - hours * HOUR for hours in range(12, 0, -1)]
+
+    def write(self, times):
+        self.node.write("db", [DataPoint(at, "cpu", {}, {"load": "1"}) for at in times], timeout=TIMEOUT)
+
+    def read_times(self):
+        self.node.store.read_consistent()
+        return [row.time for row in self.node.read("db")]
+
+    def let_retention_see(self, size):
+        self.cluster.wait_for(
+            lambda snapshot: sum(read_shard_sizes(snapshot).values()) == size,
+            lambda: f"the live shards do not have {size} bytes: {read_shard_sizes(self.cluster.store.latest())}",
+        )
+        self._leader.store.read_consistent()
+        self._passes.wait_for_next([self._leader.address])
+
+
+@pytest.fixture
+def cluster(etcd_cluster, etcd_prefix, tmp_path, monkeypatch):
     services = {**agent.SERVICE_CLASSES, "retention": partial(RetentionService, interval=0.05)}
     monkeypatch.setattr(agent, "SERVICE_CLASSES", services)
-    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=quick_size_times()) as cluster:
-        (node,) = cluster.start_nodes(1, storage=MisreportingStorage, config={"services": ("retention",)})
-        cluster.store.create_database("db", replicas=1, group_duration="1h", max_size="10KiB")
-        passes, now = Passes("retention"), time.time_ns()
-        times = [now - hours * HOUR for hours in range(12, 0, -1)]
+    with NodeRig(etcd_cluster.endpoints, etcd_prefix, tmp_path, times=quick_size_times()) as rig:
+        yield rig
 
-        def write(new_times):
-            node.write("db", [DataPoint(at, "cpu", {}, {"load": "1"}) for at in new_times], timeout=TIMEOUT)
 
-        def let_retention_see(size):
-            cluster.wait_for(
-                lambda snapshot: sum(read_shard_sizes(snapshot).values()) == size,
-                lambda: f"the live shards do not have {size} bytes: {read_shard_sizes(cluster.store.latest())}",
-            )
-            # The first pass may have taken its snapshot just before the report.
-            for _ in range(2):
-                passes.wait_for_next([node.address])
+def test_no_group_is_deleted_while_an_engine_reports_a_thousand_times_its_sizes(cluster):
+    """The node does not report its disk. Each group has one row, so the max size is that of ten."""
+    sizes = WrongSizes(cluster, "10KiB")
+    node, times = sizes.node, sizes.times
 
-        def read_times():
-            return [row.time for row in node.read("db")]
+    sizes.write(times[:9])
+    sizes.let_retention_see(9 * KIB)
+    assert "max size" not in cluster.do("health")
 
-        write(times[:9])
-        let_retention_see(9 * KIB)
-        assert "max size" not in cluster.do("health")
+    node.storage.factor = 1000
+    sizes.let_retention_see(9000 * KIB)
+    assert sizes.read_times() == times[:9]
+    sizes.write(times[9:])  # Now the true size is above the max size, too.
+    sizes.let_retention_see(12_000 * KIB)
+    assert sizes.read_times() == times
+    assert len(node.storage.rows) == len(times)
+    assert (
+        "db.autogen has 12 MiB, above its max size of 10 KiB: retention deletes nothing above twice the max "
+        f"size, because no disk confirms the sizes of n{node.node_id}"
+    ) in cluster.run("health").text
 
-        node.storage.factor = 1000
-        let_retention_see(9000 * KIB)
-        assert read_times() == times[:9]
-        write(times[9:])  # Now the true size is above the max size, too.
-        let_retention_see(12_000 * KIB)
-        assert read_times() == times
-        assert len(node.storage.rows) == len(times)
-        assert (
-            "db.autogen has 12 MiB, above its max size of 10 KiB: retention deletes nothing above twice the max "
-            "size, because the reported sizes may be wrong"
-        ) in cluster.run("health").text
+    node.storage.factor = 1
+    sizes.let_retention_see(10 * KIB)
+    assert sizes.read_times() == times[2:]
+    wait_until(lambda: len(node.storage.rows) == len(times[2:]), lambda: "the node keeps the deleted shards")
+    assert "max size" not in cluster.do("health")
 
-        node.storage.factor = 1
-        let_retention_see(10 * KIB)
-        assert read_times() == times[2:]
-        wait_until(lambda: len(node.storage.rows) == len(times[2:]), lambda: "the node keeps the deleted shards")
-        assert "max size" not in cluster.do("health")
+
+def test_sizes_that_the_disk_refutes_delete_nothing_even_below_twice_the_max_size(cluster, monkeypatch):
+    report_roomy_disks(monkeypatch)
+    sizes = WrongSizes(cluster, "7000KiB")
+    times, warning = sizes.times, f"does not count the sizes of n{sizes.node.node_id}, which cannot be right"
+
+    sizes.write(times[:9])
+    sizes.node.storage.factor = 1000
+    sizes.let_retention_see(9000 * KIB)
+    assert sizes.read_times() == times[:9]
+    assert warning in cluster.run("health").text
+
+    sizes.node.stop()
+    cluster.wait_for(lambda snapshot: not snapshot.is_live(sizes.node.node_id))
+    sizes.let_retention_see(9000 * KIB)
+    assert warning in cluster.run("health").text
+
+    sizes.node = cluster.make_successor(sizes.node)
+    sizes.node.start()
+    sizes.write(times[9:])
+    sizes.let_retention_see(12_000 * KIB)
+    assert sizes.read_times() == times
+
+    # Only the disk has stood in the way.
+    (sizes.node.storage.folder / "rows").write_bytes(os.urandom(12_000 * KIB))
+    sizes.let_retention_see(7000 * KIB)
+    assert sizes.read_times() == times[5:]
