@@ -154,6 +154,7 @@ class Collector:
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(900)
 @pytest.mark.xdist_group("max-size")  # It is slow, so it must start early.
 @pytest.mark.parametrize(("capacities", "hours_in_max_size"), [(2, 4), (5, 4), (5, 10)])
 def test_small_disks_take_more_than_their_capacity(capacities, hours_in_max_size, etcd_cluster, etcd_prefix, tmp_path):
@@ -192,7 +193,7 @@ def test_small_disks_take_more_than_their_capacity(capacities, hours_in_max_size
         assert len(collector.find_kept_hours()) >= hours_in_max_size // 2
 
         reason = r"db\.autogen has \S+ \w+, above its max size of 683 KiB: marked shard groups? \d"
-        assert re.search(reason, cluster.do("history"))
+        assert re.search(reason, cluster.do("history --limit 1000"))  # A slow machine precreates many groups meanwhile.
         last_deleted = collector.acknowledged[-hours_in_max_size - 1]
         late = ask_node(nodes[0].host, "/write?db=db", f"log,host=late n=1i {last_deleted}", timeout=TIMEOUT)
         assert late.status == 400, str(late)
