@@ -86,7 +86,7 @@ class CheckedEngine:
     def measure(self, shard_id: int) -> object:
         return run_callback("size", self._engine.size, shard_id)
 
-    def is_settled(self, shard_id: int) -> object:
+    def is_size_settled(self, shard_id: int) -> object:
         return run_callback("is_size_settled", self._engine.is_size_settled, shard_id)
 
     def list_ids(self) -> set[int]:

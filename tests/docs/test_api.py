@@ -27,7 +27,7 @@ find_offered_once = cache(find_offered)
 INTERNAL_TYPES = {
     "AgentInfo", "AgentServer", "MutualTls", "OwnerCounts", "PolicyKey", "RawHeader", "RawKeyValue", "ShardIndex",
     "CertificateHolders", "DiskChecks", "NodeTokens", "PasswordChecks", "PortRules", "ShardStatuses", "SizeSums",
-    "TimeRange",
+    "CopySize", "SizePage", "TimeRange",
 }  # fmt: skip
 """A public signature names them, but programs do not need them."""
 

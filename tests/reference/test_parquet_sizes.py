@@ -131,7 +131,7 @@ def test_a_pause_frees_overwritten_rows_and_the_size_is_not_settled_before(tmp_p
     else:
         for start in range(0, len(again), WRITTEN_ROWS):
             write(storage, again[start : start + WRITTEN_ROWS])
-            assert storage.shard_bytes(SHARD) <= 1.1 * once or not storage.is_size_settled(SHARD)
+            assert not storage.is_size_settled(SHARD)
     if way == "restarted":
         storage = restart(storage)
     with counting_bytes() as work:
@@ -163,8 +163,8 @@ def test_a_shard_comes_to_rest_and_neither_a_restart_nor_a_few_late_rows_wake_it
     for version in range(2, 9):
         with counting_bytes() as work:
             write(storage, make_rows([0], version, hosts=[version]))
-            assert storage.is_size_settled(SHARD)
-            pause(storage)
+            assert not storage.is_size_settled(SHARD)
+            assert pause(storage)
         costs.append(work.read + work.written)
     if load == "series by series":  # It leaves small blocks whose merge is all but due, and one late row tips that.
         costs.remove(max(costs))
@@ -207,6 +207,24 @@ def test_steady_overwrites_take_bounded_space_and_work(tmp_path, rng, pattern):
     assert read(storage) == sorted(rows)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("pattern", [soak("small files"), soak("a long range"), "one time"])
+@pytest.mark.parametrize("is_shuffled", [soak(False), True])
+def test_writes_alone_bound_the_space_of_a_node_that_has_no_time_to_compact(tmp_path, rng, pattern, is_shuffled):
+    times, hosts = STEADY[pattern]
+    storage = make_shard(tmp_path, make_rows(times, 0, hosts))
+    once, rounds = storage.shard_bytes(SHARD), 10
+    with counting_bytes() as work:
+        for version in range(1, rounds + 1):
+            rows = make_rows(times, version, hosts)
+            sent = rng.sample(rows, len(rows)) if is_shuffled else rows
+            for start in range(0, len(rows), 300):
+                write(storage, sent[start : start + 300])
+                assert storage.shard_bytes(SHARD) <= max(4 * once, 2 * FILE_BYTES)
+    assert work.written <= 6 * rounds * once
+    assert read(storage) == sorted(rows)
+
+
 def test_a_shard_that_never_has_a_pause_settles_every_ten_minutes(tmp_path, monkeypatch):
     now = 0
     monkeypatch.setattr(QUIET_SECONDS, 25)
@@ -216,7 +234,7 @@ def test_a_shard_that_never_has_a_pause_settles_every_ten_minutes(tmp_path, monk
         write(storage, [row(now)])
         assert not compact(storage)
         settled_at += [now] * storage.is_size_settled(SHARD)
-    assert [time for time in settled_at if time] == [560, 1120]
+    assert settled_at == [560, 1120]
 
 
 def test_a_few_long_values_count_by_their_size(tmp_path, rng):
@@ -273,4 +291,4 @@ def test_only_the_list_and_the_files_that_it_names_count(tmp_path):
 
     (folder / "files.list").write_bytes(b"damaged")
     assert (storage.shard_bytes(SHARD), storage.is_size_settled(SHARD)) == (None, False)
-    assert (storage.shard_bytes(SHARD + 1), storage.is_size_settled(SHARD + 1)) == (0, True)
+    assert (storage.shard_bytes(SHARD + 1), storage.is_size_settled(SHARD + 1)) == (0, None)

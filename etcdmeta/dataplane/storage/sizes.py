@@ -36,8 +36,8 @@ class SizedShards(Protocol):
     def measure(self, shard_id: int) -> object:
         """Returns the size that the storage reports. `LocalSizes` checks it."""
 
-    def is_settled(self, shard_id: int) -> object:
-        """Returns the answer of the storage's ``is_size_settled``."""
+    def is_size_settled(self, shard_id: int) -> object:
+        """Returns the answer of the storage. `LocalSizes` checks it."""
 
 
 class LocalSizes:
@@ -151,7 +151,7 @@ class LocalSizes:
     def _ask_if_settled(self, shard_id: int) -> bool | None:
         """A fault counts as False, which keeps the data for longest."""
         try:
-            answer = self._shards.is_settled(shard_id)
+            answer = self._shards.is_size_settled(shard_id)
             if answer not in (True, False, None):
                 raise TypeError(f"it has returned an object of the type {type(answer).__name__}, and not a bool")
         except FileNotFoundError:

@@ -101,7 +101,7 @@ class ShardCatalog:
     def measure(self, shard_id: int) -> object:
         return self.storage.shard_bytes(shard_id)
 
-    def is_settled(self, shard_id: int) -> object:
+    def is_size_settled(self, shard_id: int) -> object:
         return self.storage.is_size_settled(shard_id)
 
     def find_unopened(self) -> set[int]:

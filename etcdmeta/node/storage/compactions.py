@@ -117,7 +117,7 @@ class LocalCompactions:
 
         def is_unsettled() -> bool:
             with suppress(Exception):  # `LocalSizes` logs that.
-                return self._catalog.is_settled(shard_id) is False
+                return self._catalog.is_size_settled(shard_id) is False
             return False
 
         wait = self._unsettled.pop(shard_id, None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import shutil
 from collections.abc import Iterator
@@ -47,6 +48,10 @@ _FORCED_PAUSES = 2
 """That lasts at most so many times `_QUIET_SECONDS`, because steady overwrites would never let the work end."""
 _BUSY_WASTE = 1 / 3
 """The share of overwritten rows from which they are freed although the shard is not quiet."""
+_MOST_WASTE = 0.5
+"""From this share on, the writes take those steps, too. A busy node has too little time left for them."""
+_STEPS_PER_FILE = 12
+"""Writes take so many steps for the rows of a full file. To free such a file takes about four."""
 _STEP_SECONDS = 0.1
 """The node takes a shorter call of an erasure for one that waits, and pauses after it."""
 
@@ -80,6 +85,9 @@ class OpenShard:
         self._compactor = Compactor(file_bytes, caches.written_rows)
         self.overwritten = OverwrittenRows(paths.folder, file_bytes)
         self._settled_at = monotonic()
+        self._changed_since = -math.inf
+        """The time of the first new rows since the work of a pause has ended. Minus infinity if there are none."""
+        self._owed_steps = 0.0
         self._builder: BlockBuilder | None = None
         self._eraser: Eraser | None = None
         self._may_have_erased = False
@@ -98,6 +106,16 @@ class OpenShard:
         """The list that the last call has left, without a look at the disk."""
         state = self._state
         return None if state is None else state.stored.listed
+
+    @property
+    def awaits_pause(self) -> bool:
+        """Whether it has new rows, of which a pause may free some. Steady writes end that after ten minutes."""
+        return monotonic() < self._changed_since + (_PATIENT_PAUSES - _FORCED_PAUSES) * _QUIET_SECONDS
+
+    def note_new_rows(self) -> None:
+        """Call it before they are listed."""
+        if self._changed_since == -math.inf:
+            self._changed_since = monotonic()
 
     def has_known_files(self) -> bool:
         """Returns whether the disk still has `last_list`, and that has files."""
@@ -173,21 +191,32 @@ class OpenShard:
         with self.open_to_change(uses_few_files=True) as folder:
             if pages:
                 # Compaction comes first, so that damage that it finds does not fail a write that is already durable.
-                self._try_to_compact(folder)
+                self._try_to_compact(folder, rows.nbytes)
+                self.note_new_rows()
                 self._compactor.add(folder, pages, FRESH)
                 self._written_at = monotonic()
 
-    def _try_to_compact(self, folder: ShardFolder) -> None:
+    def _try_to_compact(self, folder: ShardFolder, new_bytes: int) -> None:
         untouched = set(self._known_damage)
         if self._builder is not None:
             untouched.update(file.name for file in self._builder.files)
         try:
             self._compactor.compact(folder, untouched)
+            self._limit_waste(folder, new_bytes)
         except (OSError, MemoryError, pa.ArrowException) as error:
             level = logging.DEBUG if is_out_of_space(error) else logging.WARNING  # the node reports a full disk
             log.log(level, "cannot compact shard %d, and its next write tries again: %r", self.id, error)
             folder.open_again()
             folder.clean_up()
+
+    def _limit_waste(self, folder: ShardFolder, new_bytes: int) -> None:
+        """Takes the steps that go with so many new bytes, if most of the shard may be overwritten."""
+        self._owed_steps += _STEPS_PER_FILE * new_bytes / self._file_bytes
+        while self._owed_steps >= 1:
+            self._owed_steps -= 1
+            is_due = self.overwritten.may_exceed(folder.file_list, _MOST_WASTE)
+            if not (is_due and self._free_overwritten(folder, _BUSY_WASTE)):
+                self._owed_steps = -_STEPS_PER_FILE / 2  # That look goes through all files, so the next one waits.
 
     # --- Erasing
 
@@ -255,27 +284,36 @@ class OpenShard:
 
     def take_compaction_step(self) -> bool:
         """See `ColumnStorage.take_compaction_step`."""
-        # An error discards the unfinished block, as a crash does.
-        builder, self._builder = self._builder, None
         try:
             with self.open_to_change() as folder:
-                has_worked = self._continue_job(folder, builder) if builder else self._begin_work(folder)
+                has_worked = self._continue_job(folder) if self._builder else self._begin_work(folder)
                 self._note_if_settled(folder.file_list)
-        finally:
-            if self._builder is None:
-                delete_staging(self._staging_path)
+        except BaseException:
+            self._end_job()
+            raise
         return has_worked
 
-    def _continue_job(self, folder: ShardFolder, builder: BlockBuilder) -> bool:
+    def _begin_job(self, folder: ShardFolder, job: Merge | Block) -> bool:
+        delete_staging(self._staging_path)
+        self._builder = BlockBuilder(job, self._staging_path, self._file_bytes)
+        return self._continue_job(folder)
+
+    def _continue_job(self, folder: ShardFolder) -> bool:
         """Returns True, because after the end of a job, the next call looks for another one."""
-        if builder.take_step(folder):
-            self._builder = builder
-        elif builder.is_merge:
+        builder, goes_on = self._builder, False
+        assert builder is not None
+        try:
+            goes_on = builder.take_step(folder)
+        finally:
+            if not goes_on:  # An error discards the unfinished block, as a crash does.
+                self._end_job()
+        if not goes_on and builder.is_merge:
             self._has_lost_merge = False
         return True
 
-    def _begin_job(self, folder: ShardFolder, job: Merge | Block) -> bool:
-        return self._continue_job(folder, BlockBuilder(job, self._staging_path, self._file_bytes))
+    def _end_job(self) -> None:
+        self._builder = None
+        delete_staging(self._staging_path)
 
     def _begin_work(self, folder: ShardFolder) -> bool:
         """Takes a step of the most urgent work. Returns False if there is none."""
@@ -292,6 +330,8 @@ class OpenShard:
         if self._free_overwritten(folder, QUIET_WASTE):
             return True
         self.overwritten.save_finding(folder.file_list, QUIET_WASTE)
+        if monotonic() - self._written_at >= _QUIET_SECONDS:
+            self._changed_since = -math.inf
         is_idle = monotonic() - self._written_at >= _PATIENT_PAUSES * _QUIET_SECONDS
         if is_idle and not self.overwritten.may_exceed(folder.file_list, QUIET_WASTE):
             self.overwritten.forget_samples()
@@ -317,6 +357,8 @@ class OpenShard:
             return True
         if self.overwritten.finding.overwritten_bytes / measure_space(listed.files) <= share:
             return self.overwritten.may_exceed(listed, share)  # Files may have come during the examination.
+        if self._builder is not None:
+            return self._continue_job(folder)
         for merge in propose_freeing(shared, self._file_bytes):
             if not any(is_large(block, self._file_bytes) for block in merge.inputs):  # These need no block.
                 if self._compactor.merge_small_files(folder, set(self._known_damage), merge.files):

@@ -147,7 +147,9 @@ class ParquetStorage(ColumnStorage):
         return whole_files.encode_whole_file(self.shard_path(shard_id), shard_id, file_list, listed, loaded)
 
     def adopt_whole_file(self, shard_id: int, file: WholeFile, content: bytes) -> None:
-        with self._use(shard_id).open_to_change() as folder:
+        shard = self._use(shard_id)
+        with shard.open_to_change() as folder:
+            shard.note_new_rows()
             whole_files.adopt_whole_file(folder, file, content)
 
     def answer_query(self, query: ShardQuery) -> pa.Table:
@@ -213,9 +215,11 @@ class ParquetStorage(ColumnStorage):
 
     def is_size_settled(self, shard_id: int) -> bool | None:
         if not self._has_folder(shard_id):
-            return True
+            return self._has_sqlite_file(shard_id) or None  # A subclass may keep this shard elsewhere.
         # In the other order, a finding from after a compaction could vouch for the list from before it.
         shard = self._open_shards.get(shard_id)
+        if shard is not None and shard.awaits_pause:
+            return False
         finding = read_finding(self.shard_path(shard_id)) if shard is None else shard.overwritten.finding
         stored = self._peek_at_list(shard_id)
         return stored is not None and is_settled(stored.listed, finding, self.file_bytes)
