@@ -41,6 +41,9 @@ class EchoStorage(Columns):
     def shard_bytes(self, shard_id):
         return len(self.rows.get(shard_id, ())) * KIB
 
+    def is_size_settled(self, _shard_id):
+        return True
+
 
 class SummingEngine(FileEngine):
     """An entry has a version and a number. For each time, a shard adds the number of its latest version to the sum."""
@@ -61,6 +64,9 @@ class SummingEngine(FileEngine):
             return len({at for at, _ in self.load(shard_id)}) * KIB
         except FileNotFoundError:
             return None
+
+    def is_size_settled(self, _shard_id):
+        return True
 
 
 def add_up(pairs):
