@@ -326,7 +326,9 @@ class Write(Generic[P]):
         for (node_id, why), marks in self._marks.items():
             with self._noting_errors(marks.values()):
                 commit_marks(self._store, node_id, list(marks), why, self._begin_call)
-        doubtful = [part for part in self._open_parts() if part not in marked and self._may_be_misrouted(part)]
+        # The last answer for a part may have come since the end of the round.
+        unstored = (part for part in self._open_parts() if not part.is_stored)
+        doubtful = [part for part in unstored if part not in marked and self._may_be_misrouted(part)]
         if doubtful:
             with self._noting_errors(doubtful):
                 self._read_consistent()
