@@ -56,14 +56,15 @@ class WatchedDisk(NamedTuple):
 
 
 def read_disk(disk: WatchedDisk, is_cancelled: Callable[[], bool]) -> DiskReading:
-    """Goes through the node's files now, and blocks. `DiskMonitor` is too coarse for the sizes of a small policy."""
+    """Adds up the node's files now, and blocks. `DiskMonitor` is too coarse for the sizes of a small policy."""
     try:
         space, walk = read_space(disk.folder), FolderWalk(disk.folder)
         while not walk.is_finished:
             if is_cancelled():
                 return DiskReading()
             walk.step()
-    except OSError:  # A folder that the node may not read can have shards, too.
+    except OSError as error:  # A folder that the node may not read can have shards, too.
+        log.info("the sizes of the shards are not compared with the disk: %s", error)
         return DiskReading()
     if walk.has_left_out:
         return DiskReading(walk.total_bytes)  # The shards may be on other disks.

@@ -146,12 +146,12 @@ def _describe_doubt(policy: PolicyView, usage: PolicyUsage) -> str:
     """Returns what an operator must do about a policy that has more than twice its max size."""
     node_ids = {node_id for node_id, unconfirmed in usage.unconfirmed.items() if unconfirmed}
     reported, disk = check_disk(policy.snapshot, first := min(node_ids))
-    found = "no disk" if disk.found_bytes is None else f"{format_size(disk.found_bytes)} of files"
+    found = "were not measured" if disk.found_bytes is None else f"take {format_size(disk.found_bytes)}"
     sizes = f"etcdmeta shard status --rp {quote_word(_name(policy))} --sort size"
     delete = f"etcdmeta group delete --expired {quote_arguments(_name(policy))}"
     return (
         "retention deletes nothing above twice the max size, because no disk confirms the sizes of "
-        f"{name_nodes(node_ids)} ({name_nodes([first])} reports {format_size(reported)} of shards, and {found}); "
+        f"{name_nodes(node_ids)} ({name_nodes([first])} reports {format_size(reported)}, and its files {found}); "
         f"if those in `{sizes}` are wrong, correct the engine; otherwise raise the max size, or let `{delete}` delete "
         f"the oldest {pluralize(len(usage.find_excess()), 'shard group')}"
     )

@@ -86,7 +86,7 @@ class SettledSizes:
 
 
 def _find_group(snapshot: Snapshot, shard_id: int) -> ShardGroup | None:
-    """Files without a group wait, too, because a restore or the repair of a record can give them one."""
+    """Returns the shard's group, if any. Files without one wait, too, because a restore can give them one."""
     with suppress(RecordUnreadable):  # The store reports it, and it must not hold up the other sizes.
         return snapshot.find_group_of_shard(shard_id)
     return None

@@ -112,7 +112,7 @@ def create(
     "count. The record of a deleted group is removed after one to two days. Nodes that use Copying delete "
     "its files after their grace period from then on; cluster delete-files frees the space at once. "
     "--expired also deletes the groups that exceed the max size of their policy; above twice that size, only if "
-    "the disks confirm it, or you name it as DB.POLICY. Their files have no grace period.",
+    "the disks confirm the sizes, or you name the policy as DB.POLICY. Their files have no grace period.",
 )
 def delete(
     session: CliSession,

@@ -142,14 +142,17 @@ class LocalSizes:
                 self._sizes.pop(shard_id, None)
 
     def _ask_for_report(self, shard_id: int) -> ShardSize | None:
-        """Asks on both sides of the size, because a write may come just before it, and a compaction just after."""
+        """Returns the size of a shard, and whether it is settled.
+
+        It asks that twice, because a write may come just before the measurement, and a compaction just after it.
+        """
         was_settled = self._ask_if_settled(shard_id)
         if (size := self._ask_storage(shard_id)) is None:
             return None
         return ShardSize(size, was_settled and self._ask_if_settled(shard_id))
 
     def _ask_if_settled(self, shard_id: int) -> bool | None:
-        """A fault counts as False, which keeps the data for longest."""
+        """Returns the storage's answer. After a fault it returns False, which keeps the data for longest."""
         try:
             answer = self._shards.is_size_settled(shard_id)
             if answer not in (True, False, None):

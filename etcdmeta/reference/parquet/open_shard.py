@@ -113,7 +113,7 @@ class OpenShard:
         return monotonic() < self._changed_since + (_PATIENT_PAUSES - _FORCED_PAUSES) * _QUIET_SECONDS
 
     def note_new_rows(self) -> None:
-        """Call it before they are listed."""
+        """Makes the shard await a pause. Call it before the rows are listed."""
         if self._changed_since == -math.inf:
             self._changed_since = monotonic()
 
@@ -211,7 +211,8 @@ class OpenShard:
 
     def _limit_waste(self, folder: ShardFolder, new_bytes: int) -> None:
         """Takes the steps that go with so many new bytes, if most of the shard may be overwritten."""
-        self._owed_steps += _STEPS_PER_FILE * new_bytes / self._file_bytes
+        # Steps that an error has left are not owed, or one later write would take them all.
+        self._owed_steps = min(self._owed_steps, 1) + _STEPS_PER_FILE * new_bytes / self._file_bytes
         while self._owed_steps >= 1:
             self._owed_steps -= 1
             is_due = self.overwritten.may_exceed(folder.file_list, _MOST_WASTE)
@@ -299,7 +300,7 @@ class OpenShard:
         return self._continue_job(folder)
 
     def _continue_job(self, folder: ShardFolder) -> bool:
-        """Returns True, because after the end of a job, the next call looks for another one."""
+        """Takes a step of the running job. Returns True, because after its end the next call looks for another."""
         builder, goes_on = self._builder, False
         assert builder is not None
         try:
