@@ -5,8 +5,8 @@ from __future__ import annotations
 import inspect
 import threading
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, aclosing, closing, contextmanager, suppress
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Iterator
+from contextlib import AbstractContextManager, aclosing, closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -26,7 +26,7 @@ from etcdmeta.dataplane.loop_calls import LoopCalls
 from etcdmeta.dataplane.query_limits import DEFAULT_QUERY_TIMEOUT_SECONDS
 from etcdmeta.dataplane.traffic.failure_log import Operation
 from etcdmeta.dataplane.wire.port import Admit
-from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError, StoreClosed
+from etcdmeta.errors import ConfigurationInvalid, EtcdMetaError
 from etcdmeta.model.times import MAX_TIME, MIN_TIME, AnyTime, to_time
 from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
 from etcdmeta.node.asking.check_threads import CheckThreads
@@ -37,7 +37,6 @@ from etcdmeta.node.asking.intake import AdmittedWrite, Intake
 from etcdmeta.node.asking.listing import ClusterListing
 from etcdmeta.node.asking.querying import ClusterQuery
 from etcdmeta.node.asking.reading import RowReader, WantedRows
-from etcdmeta.node.asking.routed_rows import RoutedRows, join_parts
 from etcdmeta.node.asking.versions import Versions
 from etcdmeta.node.asking.write_check import WriteChecker
 from etcdmeta.node.asking.writing import PointWriter
@@ -64,7 +63,7 @@ from etcdmeta.node.tables.wide import TableLayout
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
 from etcdmeta.node.wire.peers import Peers
 from etcdmeta.node.wire.server import NodeServer
-from etcdmeta.replication import Destination, Gate
+from etcdmeta.replication import Gate
 from etcdmeta.replication.gate import find_note
 from etcdmeta.replication.gate_start import ShardFiles
 from etcdmeta.replication.missing_disk import MissingDiskCheck
@@ -72,8 +71,6 @@ from etcdmeta.replication.write import DEFAULT_WRITE_TIMEOUT_SECONDS
 from etcdmeta.store import Fence
 from etcdmeta.store.async_store import AsyncMetaStore
 from etcdmeta.threads import run_in_thread
-
-_SAVE_AT_END_SECONDS = 0.5
 
 
 class _Serving(NamedTuple):
@@ -573,11 +570,12 @@ class DatabaseNode(BaseNode):
     ) -> EngineParts:
         store, node_id = self.store, self.node_id
         await run_in_thread(self._open_digests, gate, shards)
+        await run_in_thread(shards.versions.load)
+        assert isinstance(gate, RowGate)  # `_open_gate` has made it.
         guarded = GuardedShards(gate, shards, self._times)
         peers = Peers(node_id, guarded, certificates, self._get_own_token())
         self._parts.push_async_callback(peers.close)
-        assert isinstance(gate, RowGate)  # `_open_gate` has made it.
-        missing = MissingTombstones(store, gate, shards, peers.deletions, self._times)
+        missing = MissingTombstones(store, gate, shards, peers, self._times)
         self._parts.callback(missing.close)
         guarded.admit_rows = missing.admit_rows
         transfer = RowTransfer(
@@ -611,40 +609,26 @@ class DatabaseNode(BaseNode):
     ) -> _Serving:
         store, node_id = self.store, self.node_id
         self._start_maintenance(gate, shards)
-
-        async def send(to: Destination, parts: Sequence[RoutedRows]) -> None:
-            with self._load_meter.waiting_for(to.node_id):
-                await peers.write(to, join_parts(parts), partial(router.note_progress, to))
-
-        router = BatchRouter(AsyncMetaStore(store), send, node_id, self._times.send_timeout)
-        versions = Versions(self._clock.version_time)
+        now, waiting_for = self._clock.version_time, self._load_meter.waiting_for
+        router = BatchRouter(AsyncMetaStore(store), peers, node_id, self._times.send_timeout, now, waiting_for)
         admit, choose_budget = partial(self._intake.admit_call, node_id), peers.known.choose_write_budget
         count_written = self._node_metrics.count_written
-        issued = await self._follow_issued_versions()
+        await self._report_old_versions()
         checker = self._make_checker()
-        writer = PointWriter(store, router, versions, admit, choose_budget, count_written, issued.note, checker)
+        writer = PointWriter(store, router, admit, choose_budget, count_written, checker)
         self._parts.callback(writer.close)
         reader = RowReader(router, peers, self._times)
         make_query = partial(ClusterQuery, reader, peers, shards.queries)
         make_listing = partial(ClusterListing, reader, peers)
-        make_deletion = partial(Deletion, AsyncMetaStore(store), peers.deletions, versions, self._times)
+        make_deletion = partial(Deletion, AsyncMetaStore(store), peers, now, self._times)
         return _Serving(guarded, writer, reader, make_query, make_listing, make_deletion, calls)
 
-    async def _follow_issued_versions(self) -> IssuedVersions:
+    async def _report_old_versions(self) -> None:
         assert self._directory is not None
-        path = self._directory.versions_file
-        issued = await run_in_thread(IssuedVersions, self.store, path, self._clock.version_time)
+        issued = await run_in_thread(
+            IssuedVersions, self.store, self._directory.versions_file, self._clock.version_time
+        )
         self._problems.add_source(issued.find_problems)
-        saving = self._keep_running("saving the greatest versions", partial(issued.keep_saving, self._times.look))
-
-        async def save_at_end() -> None:
-            saving.cancel()
-            with suppress(StoreClosed):  # The program may have closed it.
-                issued.take_recent()
-            await self._run_with_timeout("saving the greatest versions", issued.save, _SAVE_AT_END_SECONDS)
-
-        self._parts.push_async_callback(save_at_end)
-        return issued
 
     def _make_checker(self) -> WriteChecker | None:
         if self._check_write is None:

@@ -35,14 +35,18 @@ class MarkerFolder:
         with self.file(shard_id).open("rb") as file:
             return file.read(_MAX_TEXT_BYTES).decode(errors="replace")
 
-    def add(self, shard_id: int, text: str = "") -> None:
-        """Returns when the marker survives a power failure."""
+    def create(self) -> None:
+        """Returns when the folder survives a power failure."""
         if not self.path.is_dir():
             self._is_folder_durable = False
             make_private_folder(self.path)
         if not self._is_folder_durable:
             sync_folder(self.path.parent)
             self._is_folder_durable = True
+
+    def add(self, shard_id: int, text: str = "") -> None:
+        """Returns when the marker survives a power failure."""
+        self.create()
         with self.file(shard_id).open("wb") as file:
             if text:
                 file.write(text.encode())

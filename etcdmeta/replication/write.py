@@ -83,6 +83,7 @@ class Write(Generic[P]):
         self._split = split
         self._find_route = route
         self._parts = [Part(list(points))]
+        self._settled: list[Part[P]] = []
         self._total = len(self._parts[0].points)
         self._snapshot = self._before_sends = store.latest()
         self._began_at = store.internal.clock.now()
@@ -267,6 +268,7 @@ class Write(Generic[P]):
         missing = [owner for owner in route.write_set if owner not in stored]
         has_enough = part.are_enough(stored)
         if has_enough and not missing:
+            self._settled.append(part)
             return True
         if not part.sends:
             part.cause = self._too_few_owners(part, route)
@@ -406,6 +408,11 @@ class Write(Generic[P]):
         failures = [(part.points, part.cause or _timed_out()) for part in self._parts if not part.is_stored]
         if failures:
             raise errors.NotAcknowledged.from_failures(failures, self._total) from failures[0][1]
+
+    def list_stored(self) -> list[tuple[Route, list[P]]]:
+        """The points that `finish` does not name as failures, with the routes by which they were stored."""
+        parts = [*self._settled, *(part for part in self._parts if part.is_stored)]
+        return [(part.route, part.points) for part in parts if isinstance(part.route, Route)]
 
     def _open_parts(self) -> list[Part[P]]:
         return [part for part in self._parts if not part.is_final]

@@ -24,12 +24,9 @@ from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
 from etcdmeta.node.asking.small_writes import JoinedRows
 from etcdmeta.node.asking.write_check import JoinedCheck, WriteChecker
 from etcdmeta.node.data.batches import int64, replace_column
-from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.wire.deletion_peers import RowsDeleted
 from etcdmeta.threads import Threads
 
-_SHORTEST_TIMEOUT = 1e-6
-"""The router takes only a positive one."""
 _REFUSALS = (PointsRefused, InvalidTime)
 
 
@@ -110,7 +107,7 @@ class JoinedBatch:
         self, part: RoutedRows, cause: EtcdMetaError, deadline: float, *, was_patient: bool
     ) -> None:
         if isinstance(cause, RowsDeleted):
-            await self._leave_out_deleted(part, cause.tombstones)
+            await self._leave_out_deleted(part, cause)
         elif isinstance(cause, _REFUSALS) and self._is_shared(part):
             await self._look_for_refused_writes(part)
         elif not was_patient and _may_try_halves(cause, deadline):
@@ -165,7 +162,7 @@ class JoinedBatch:
 
     async def _try_to_store(self, part: RoutedRows, deadline: float, *, is_patient: bool) -> EtcdMetaError | None:
         """Returns why the rows are not stored, or None if nothing remains to be done for them."""
-        options = self._options._replace(timeout=max(deadline - clock.monotonic(), _SHORTEST_TIMEOUT))
+        options = self._options.until(deadline)
         try:
             await self._router.write_parts([part], options, split=_keep_whole, is_patient=is_patient)
         except _Divided as divided:
@@ -179,13 +176,12 @@ class JoinedBatch:
                 self._end_rows(index, count)
         return None
 
-    async def _leave_out_deleted(self, part: RoutedRows, tombstones: TombstoneSet) -> None:
-        covered = await self._threads.run(tombstones.find_covered, part.rows)
+    async def _leave_out_deleted(self, part: RoutedRows, refusal: RowsDeleted) -> None:
+        covered = await self._threads.run(refusal.find_covered, part.rows)
         deleted = part.rows.filter(covered)
         if deleted:
             for rows in self._split_by_write(part.with_rows(deleted)).values():
-                cause = await self._threads.run(self._rows.piece.explain_deletion, rows, tombstones)
-                self._fail(part.with_rows(rows), cause)
+                self._fail(part.with_rows(rows), await self._threads.run(refusal.explain, rows))
         if others := part.rows.filter(pc.invert(covered)):
             await self._store(part.with_rows(others), self._latest_deadline)
 

@@ -9,7 +9,6 @@ from functools import cached_property
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from etcdmeta.errors import ConcurrentDeletion, EtcdMetaError
 from etcdmeta.model.routing import may_be_series_key, to_series_hash
 from etcdmeta.model.timeline import Timeline
 from etcdmeta.model.times import MAX_TIME, MIN_TIME
@@ -18,7 +17,6 @@ from etcdmeta.node.data.batches import TRUE, drop_unused_names, int64, time_rang
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import PointSource, refuse_series, refuse_time
 from etcdmeta.node.data.series_memo import SeriesMemo
-from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.replication.groups import GROUPS_PER_COMMIT
 
 _LISTS_OF_FIELDS = pa.list_(pa.field("entries", pa.struct({"key": pa.string(), "value": pa.string()})))
@@ -33,8 +31,6 @@ class Piece:
     def __init__(self, points: pa.RecordBatch, start: int) -> None:
         self.start = start
         self.end = start + len(points)
-        self.new_versions: pa.Array
-        """For each point, the version that it gets if it has none. Set this before the first batch."""
         self._points = points
         self._hashes = _hashes.map(points["series"].dictionary, pa.uint64())
         self._check_series()
@@ -58,12 +54,11 @@ class Piece:
         """The rows that no batch has taken, with `ROUTED_SCHEMA`."""
         points = self._points
         names, values, point_of_row = _flatten_fields(points)
-        versions = pc.coalesce(points["version"], self.new_versions)
         columns = {
             "time": points["time"].take(point_of_row),
             "series": points["series"].take(point_of_row),
             "field": names.dictionary_encode(),
-            "version": versions.take(point_of_row),
+            "version": points["version"].take(point_of_row),
             "value": values,
             "checked": pa.repeat(TRUE, len(values)),
             "position": pc.add(point_of_row, int64(self.start)),
@@ -84,26 +79,9 @@ class Piece:
         # A check may look only at the dictionary, so that must not have the series of other writes.
         return drop_unused_names(pa.record_batch(columns))
 
-    def number_versions(self, first: int) -> None:
-        self.new_versions = pa.arange(first, first + len(self._points))
-
     def route(self, rows: pa.RecordBatch) -> RoutedRows:
         """For some of the piece's rows."""
-        return RoutedRows(rows, self._hashes)
-
-    def explain_deletion(self, rows: pa.RecordBatch, tombstones: TombstoneSet) -> EtcdMetaError:
-        """Returns the error for some rows of one write, which the tombstones cover."""
-        refusal = tombstones.find_refusal(rows)
-        assert refusal is not None
-        given_versions = self._points["version"].take(pc.subtract(rows["position"], int64(self.start)))
-        if not given_versions.null_count:
-            return refusal
-        # Clients discard points after `PointsRefused`, but these get other versions when they are written again.
-        remedy = (
-            "write them again; they are stored once the node's clock has passed that time; "
-            "if that is far ahead, see `etcdmeta health`"
-        )
-        return ConcurrentDeletion(refusal.message, value=refusal.value, rule=refusal.rule, remedy=remedy)
+        return RoutedRows(rows, self._hashes, range(self.start, self.end))
 
     def take_batch(self, timeline: Timeline | None, budget: PageBudget) -> list[RoutedRows]:
         """Takes as many rows and shard groups as their owners can store within one timeout, split by their shards.

@@ -11,33 +11,38 @@ import pyarrow.compute as pc
 
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.timeline import Timeline
-from etcdmeta.node.data.batches import ROW_SCHEMA, Batch, join_batches, time_range
+from etcdmeta.node.data.batches import ROW_SCHEMA, time_range
 
 ROUTED_SCHEMA = ROW_SCHEMA.append(pa.field("position", pa.int64()))
-"""``position``: of the row's point in its write."""
+"""``position``: of the row's point in its write. The ``version`` is null if the point gets an automatic one."""
 
 
 class RoutedRows:
     """At least one row with `ROUTED_SCHEMA`. ``hashes``: of each entry in the dictionary of its series.
 
-    After `split_by_shard`, ``time`` and ``series_hash`` lead the router to the shard of all the rows.
+    ``positions``: those of their whole `Piece`. After `split_by_shard`, ``time`` and ``series_hash`` lead the
+    router to the shard of all the rows.
     """
 
-    def __init__(self, rows: pa.RecordBatch, hashes: pa.Array, series_hash: int = 0, shard_count: int = 1) -> None:
+    def __init__(
+        self, rows: pa.RecordBatch, hashes: pa.Array, positions: range, series_hash: int = 0, shard_count: int = 1
+    ) -> None:
         self.rows = rows
         self.hashes = hashes
-        self.time, self._last_time = time_range(rows)
+        self.positions = positions
+        self.has_automatic = rows["version"].null_count > 0
+        self.time, self.last_time = time_range(rows)
         self.series_hash = series_hash
         self._shard_count = shard_count
         """The hash of each row leaves the remainder ``series_hash`` when it is divided by this number."""
 
     def with_rows(self, rows: pa.RecordBatch) -> RoutedRows:
         """For a part of the rows."""
-        return RoutedRows(rows, self.hashes, self.series_hash, self._shard_count)
+        return RoutedRows(rows, self.hashes, self.positions, self.series_hash, self._shard_count)
 
     def split_by_group(self, timeline: Timeline, limit: int | None = None) -> Iterator[RoutedRows]:
         """One part for each range of `Timeline.find_end`. After ``limit`` parts, one more has all later rows."""
-        if self._last_time < timeline.find_end(self.time):
+        if self.last_time < timeline.find_end(self.time):
             yield self
             return
         rest = self.rows.take(pc.sort_indices(self.rows["time"]))
@@ -57,19 +62,19 @@ class RoutedRows:
         if group is None or group.shard_count == self._shard_count:
             yield self
             return
-        count = group.shard_count
-        divisor = pa.scalar(count, pa.uint64())
-        multiples = pc.multiply(pc.divide(self.hashes, divisor), divisor)  # Older versions of pyarrow lack `modulo`.
-        remainders = pc.subtract(self.hashes, multiples).take(self.rows["series"].indices)
+        remainders = self.find_remainders(group.shard_count)
         for remainder in remainders.unique():
-            yield RoutedRows(self.rows.filter(pc.equal(remainders, remainder)), self.hashes, remainder.as_py(), count)
+            rows = self.rows.filter(pc.equal(remainders, remainder))
+            yield RoutedRows(rows, self.hashes, self.positions, remainder.as_py(), group.shard_count)
+
+    def find_remainders(self, shard_count: int) -> pa.Array:
+        """For each row, the index of its shard in a group with so many."""
+        divisor = pa.scalar(shard_count, pa.uint64())
+        multiples = pc.multiply(pc.divide(self.hashes, divisor), divisor)  # Older versions of pyarrow lack `modulo`.
+        return pc.subtract(self.hashes, multiples).take(self.rows["series"].indices)
 
 
 def split_parts(timeline: Timeline, parts: Sequence[RoutedRows]) -> list[RoutedRows]:
     """For the router. It does no work on the rows of a part that already fits one shard."""
     of_groups = [of_group for part in parts for of_group in part.split_by_group(timeline)]
     return [of_shard for of_group in of_groups for of_shard in of_group.split_by_shard(timeline.policy)]
-
-
-def join_parts(parts: Sequence[RoutedRows]) -> Batch:
-    return join_batches([part.rows.select(ROW_SCHEMA.names) for part in parts])

@@ -40,14 +40,13 @@ class GivenTable:
 
 @dataclass(eq=False)
 class SmallWrite:
-    """One call of the node. Its ``total`` points have the versions from ``first_version`` on, unless they bring theirs.
+    """One call of the node, with ``total`` points.
 
     The ``outcome`` is None if the caller must write the points by itself.
     """
 
     given: Sequence[AnyPoint] | GivenTable
     total: int
-    first_version: int
     options: WriteOptions
     outcome: asyncio.Future[Outcome | None] = field(default_factory=asyncio.Future)
 
@@ -136,8 +135,6 @@ def _try_to_convert(writes: Sequence[SmallWrite], timeline: Timeline, budget: Pa
         piece = Piece(points, 0)
     except Exception:  # noqa: BLE001 - the write that causes it raises it again when it is alone
         return None
-    versions = (range(write.first_version, write.first_version + write.total) for write in writes)
-    piece.new_versions = pa.array(list(chain.from_iterable(versions)), pa.int64())
     starts = list(accumulate((write.total for write in writes[:-1]), initial=0))
     parts: list[RoutedRows] = []
     for page in _cut_between_writes(piece, starts, budget):

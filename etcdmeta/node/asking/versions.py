@@ -1,4 +1,4 @@
-"""`Versions`: the versions that a node gives to points."""
+"""`Versions`: the versions of the runs of a job."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ MAX_LEAD = 10 * SECOND
 
 
 class Versions:
-    """They follow the time ``now``, and increase from point to point. Belongs to one thread."""
+    """They follow the time ``now``, and increase. Belongs to one thread."""
 
     def __init__(self, now: Callable[[], int]) -> None:
         self._now = now

@@ -1,4 +1,4 @@
-"""`PointWriter`: gives points their versions, and passes them to the router in batches."""
+"""`PointWriter`: checks the points of a write, and passes them to the router in batches."""
 
 from __future__ import annotations
 
@@ -24,12 +24,10 @@ from etcdmeta.node.asking.outcome import Outcome
 from etcdmeta.node.asking.pieces import Piece, convert_pieces, read_pieces
 from etcdmeta.node.asking.routed_rows import RoutedRows
 from etcdmeta.node.asking.small_writes import GivenTable, SmallWrite, join_writes
-from etcdmeta.node.asking.versions import Versions
 from etcdmeta.node.asking.write_check import WriteChecker
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import PointSource, open_points
 from etcdmeta.node.data.rows import AnyPoint
-from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.tables.conversion import open_table
 from etcdmeta.node.tables.wide import TableLayout
 from etcdmeta.node.wire.deletion_peers import RowsDeleted
@@ -68,26 +66,22 @@ class PointWriter:
 
     ``admit``: see `Intake.admit_call`. ``choose_budget`` returns the size of the next batch.
     ``on_acknowledged`` gets the database and a number of points whenever some are safe, also if others fail.
-    ``on_version`` gets the database and the greatest new version of a write. ``checker``: if the program has a check.
+    ``checker``: if the program has a check.
     """
 
     def __init__(
         self,
         store: MetaStore,
         router: BatchRouter,
-        versions: Versions,
         admit: Callable[[Sender, float], AbstractContextManager[None]],
         choose_budget: Callable[[], PageBudget],
         on_acknowledged: Callable[[str, int], None],
-        on_version: Callable[[str, int], None],
         checker: WriteChecker | None,
     ) -> None:
         self._checker = checker
-        self._on_version = on_version
         self._on_acknowledged = on_acknowledged
         self._store = store
         self._router = router
-        self._versions = versions
         self._choose_budget = choose_budget
         self._admit = admit
         self._queue = JoinQueue(self._write_joined)
@@ -121,18 +115,12 @@ class PointWriter:
         if source.total is None:
             await self._write_stream(source, options)
             return
-        first_version = self._reserve_versions(source.total, options)
         if 0 < source.total <= small_writes.MAX_POINTS:
-            await self._write_small(source, SmallWrite(given, source.total, first_version, options))
+            await self._write_small(source, SmallWrite(given, source.total, options))
             return
-        outcome = await self._write_alone(source, first_version, _LoneWrite(options, self._threads))
+        outcome = await self._write_alone(source, _LoneWrite(options, self._threads))
         if outcome.failures:
             raise outcome.make_error(source.total)
-
-    def _reserve_versions(self, count: int, options: WriteOptions) -> int:
-        first = self._versions.reserve(count)
-        self._on_version(options.database, first + count - 1)
-        return first
 
     # --- Small writes
 
@@ -141,7 +129,7 @@ class PointWriter:
 
         async def write_alone() -> Outcome:
             lone = _LoneWrite(options, self._threads_of_small, is_admitted=True, is_tiny=source.is_tiny())
-            return await self._write_alone(source, write.first_version, lone)
+            return await self._write_alone(source, lone)
 
         try:
             admission = self._admit(Sender(options.database, is_small=True), options.timeout * MAX_WAIT_SHARE)
@@ -165,10 +153,9 @@ class PointWriter:
 
     # --- Writes that are alone
 
-    async def _write_alone(self, source: PointSource, first_version: int, write: _LoneWrite) -> Outcome:
+    async def _write_alone(self, source: PointSource, write: _LoneWrite) -> Outcome:
         pieces = read_pieces(source) if self._checker is None else await self._check_whole(source, write)
         while piece := await write.read_piece(pieces):
-            piece.number_versions(first_version + piece.start)
             await self._write_piece(piece, write)
             if write.outcome.stopped_by is not None or piece.end == source.total:
                 break
@@ -195,12 +182,11 @@ class PointWriter:
         return True
 
     async def _write_stream(self, source: PointSource, options: WriteOptions) -> None:
-        """Writes a stream, which gets versions as its points arrive. It may wait for long, so not in a batch thread."""
+        """Writes a stream as its points arrive. It may wait for long, so not in a batch thread."""
         write, pieces = _LoneWrite(options, self._threads), read_pieces(source)
         outcome = write.outcome
         try:
             while outcome.stopped_by is None and (piece := await run_in_thread(next, pieces, None)):
-                piece.number_versions(self._reserve_versions(piece.end - piece.start, options))
                 if await self._passes_check(piece, write):
                     await self._write_piece(piece, write)
         except PointsRefused as refusal:
@@ -256,7 +242,7 @@ class PointWriter:
             for parts, cause in error.failures:
                 if isinstance(cause, RowsDeleted):
                     for part in parts:
-                        await self._refuse_deleted(piece, part.rows, cause.tombstones, write)
+                        await self._refuse_deleted(piece, part.rows, cause, write)
                     continue
                 outcome.add_failure([part.rows for part in parts], cause)
         if failed_rows < sum(len(part.rows) for part in batch):
@@ -264,14 +250,14 @@ class PointWriter:
             outcome.new_groups += new_groups
 
     async def _refuse_deleted(
-        self, piece: Piece, rows: pa.RecordBatch, tombstones: TombstoneSet, write: _LoneWrite
+        self, piece: Piece, rows: pa.RecordBatch, refusal: RowsDeleted, write: _LoneWrite
     ) -> None:
-        """Fails only the covered rows. The others keep their versions, because new ones could undo a later write."""
-        covered = await write.threads.run(tombstones.find_covered, rows)
+        """Fails only the covered rows. The others go into the next batch."""
+        covered = await write.threads.run(refusal.find_covered, rows)
         if others := rows.filter(pc.invert(covered)):
             piece.unsent.appendleft(others)
         if deleted := rows.filter(covered):
-            write.outcome.add_failure([deleted], await write.threads.run(piece.explain_deletion, deleted, tombstones))
+            write.outcome.add_failure([deleted], await write.threads.run(refusal.explain, deleted))
 
     def _find_timeline(self, options: WriteOptions) -> Timeline | None:
         try:

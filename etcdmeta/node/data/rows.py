@@ -15,7 +15,7 @@ class DataPoint(NamedTuple):
     - ``time``: nanoseconds since 1970.
     - ``fields``: the values by name. A value is any text; the node does not look into it.
     - ``version``: of two values with the same time, series and field, the one with the greater version stays. By
-      default it is the node's time in nanoseconds, so the later write wins.
+      default it is automatic: the time in nanoseconds, or more if an earlier write has more. So the later write wins.
     """
 
     time: int

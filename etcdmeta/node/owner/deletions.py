@@ -4,26 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import aclosing
-from enum import StrEnum
 from typing import NamedTuple
 
 import pyarrow as pa
 
 from etcdmeta.dataplane.streams import WORKING
-from etcdmeta.errors import NodeBusy, ShardUnavailable, StaleRoute, WaitTimedOut
+from etcdmeta.errors import ShardUnavailable, StaleRoute
 from etcdmeta.model.bounded_json import BoundedModel
 from etcdmeta.node.data.streams import Answering
 from etcdmeta.node.data.tombstones import Tombstone
+from etcdmeta.node.owner.row_gate import TicketUse, enter_gate
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.replication import Gate, Ticket
-
-
-class TicketUse(StrEnum):
-    """The kind of request for which the asker has made its ticket."""
-
-    WRITE = "write"
-    READ = "read"
-    EXPORT = "export"
 
 
 class Inventory(BoundedModel):
@@ -54,23 +46,21 @@ class GuardedDeletions:
         self._gate = gate
         self._shards = shards
 
-    async def add_tombstones(self, ticket: Ticket, tombstones: Sequence[Tombstone]) -> None:
+    async def add_tombstones(self, ticket: Ticket, tombstones: Sequence[Tombstone], greatest: int = 0) -> None:
+        """``greatest``: see `Stamp`."""
         async with self._gate.admit(ticket) as shard_id:
+            await self._shards.versions.take_over(shard_id, greatest)
             await self._shards.deletions.add(shard_id, tombstones)
 
     async def list_tombstones(self, ticket: Ticket, use: TicketUse) -> list[Tombstone]:
         return (await self.list_with_gaps(ticket, use)).tombstones
 
     async def list_with_gaps(self, ticket: Ticket, use: TicketUse) -> ListedTombstones:
-        gate, deletions = self._gate, self._shards.deletions
-        ask_gate = {TicketUse.WRITE: gate.admit, TicketUse.READ: gate.read, TicketUse.EXPORT: gate.export}[use]
-        try:
-            async with ask_gate(ticket) as shard_id:
-                awaited = (await deletions.load_tombstones(shard_id)).awaited  # first, because it shrinks as they come
-                tombstones = await deletions.list_tombstones(shard_id, may_be_damaged=use is TicketUse.WRITE)
-                return ListedTombstones(tombstones, awaited)
-        except WaitTimedOut as error:
-            raise NodeBusy(error.message, value=ticket.shard_id, remedy=error.remedy) from error
+        deletions = self._shards.deletions
+        async with enter_gate(self._gate, ticket, use) as shard_id:
+            awaited = (await deletions.load_tombstones(shard_id)).awaited  # first, because it shrinks as they come
+            tombstones = await deletions.list_tombstones(shard_id, may_be_damaged=use is TicketUse.WRITE)
+            return ListedTombstones(tombstones, awaited)
 
     async def require_no_tombstones(self, ticket: Ticket) -> None:
         """Refuses an export to an asker that lacks the tombstones. Later ones go to it as they go to this node."""

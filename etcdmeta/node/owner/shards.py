@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
@@ -17,15 +18,18 @@ from etcdmeta.node.data.digests import Comparison, find_runs
 from etcdmeta.node.data.pages import PAGE_BYTES, PageBudget
 from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.selection import EVERYTHING, Selection
+from etcdmeta.node.data.stamps import Stamp
 from etcdmeta.node.data.streams import Answering, OwnerPages
 from etcdmeta.node.data.tombstones import Tombstone
 from etcdmeta.node.data.windows import WindowDigests
-from etcdmeta.node.owner.deletions import GuardedDeletions, TicketUse
+from etcdmeta.node.owner.deletions import GuardedDeletions
 from etcdmeta.node.owner.extent import measure_extent
+from etcdmeta.node.owner.row_gate import RowGate, TicketUse
+from etcdmeta.node.owner.versions import GuardedVersions
 from etcdmeta.node.owner.whole_files import GuardedFiles
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import DEFAULT_TIMES, NodeTimes
-from etcdmeta.replication import Admission, Gate, Ticket
+from etcdmeta.replication import Admission, Ticket
 from etcdmeta.replication.tickets import PULL_ANY_TOKEN
 
 
@@ -34,6 +38,17 @@ class Differences(NamedTuple):
 
     ranges: list[int]
     pages: OwnerPages
+
+
+@dataclass(slots=True)
+class StampedRows:
+    """The rows of one write. They have no stamp if none has an automatic version, or their sender knows no stamps."""
+
+    rows: Batch
+    stamp: Stamp | None
+
+    def __len__(self) -> int:
+        return len(self.rows)
 
 
 class GuardedShards:
@@ -45,35 +60,44 @@ class GuardedShards:
     The methods raise the errors of `Admission` and of `LocalShards`.
     """
 
-    def __init__(self, gate: Gate, shards: LocalShards, times: NodeTimes = DEFAULT_TIMES) -> None:
+    def __init__(self, gate: RowGate, shards: LocalShards, times: NodeTimes = DEFAULT_TIMES) -> None:
         self.node_id = gate.node_id
         self._gate = gate
         self._shards = shards
         self._keep_alive = times.keep_alive
-        self.writes = WriteQueue(gate.node_id, self.write, times.send_timeout, self._split_write)
+        self.writes = WriteQueue(gate.node_id, self._write_stamped, times.send_timeout, self._split_write)
         """The writes of routers go through this."""
         self.admit_rows: Callable[[Ticket], AbstractAsyncContextManager[int]] = gate.admit
         """The node replaces it by `MissingTombstones.admit_rows`, which needs the other nodes."""
         self.deletions = GuardedDeletions(gate, shards)
+        self.versions = GuardedVersions(gate, shards.versions)
         self.files = GuardedFiles(gate, shards, times)
 
     def has_columns(self, ticket: Ticket) -> bool:
         return self._shards.has_columns(ticket.shard_id)
 
-    def _split_write(self, ticket: Ticket, rows: Batch) -> Iterable[Batch]:
+    def _split_write(self, ticket: Ticket, write: StampedRows) -> Iterable[StampedRows]:
         # A router sends a full batch of columns until it learns that this shard keeps rows.
-        return PageBudget.AS_ROWS.split(rows) if rows and not self.has_columns(ticket) else [rows]
+        if not write.rows or self.has_columns(ticket):
+            return [write]
+        return (StampedRows(rows, write.stamp) for rows in PageBudget.AS_ROWS.split(write.rows))
 
-    async def write(self, ticket: Ticket, rows: Batch) -> None:
+    async def _write_stamped(self, ticket: Ticket, write: StampedRows) -> None:
+        await self.write(ticket, write.rows, write.stamp)
+
+    async def write(self, ticket: Ticket, rows: Batch, stamp: Stamp | None = None) -> None:
         async with self.admit_rows(ticket) as shard_id:
-            await self._shards.merge(shard_id, rows)
+            # Nothing is awaited between this check and the counting, so an answer about a truncated group is final.
+            if stamp is not None and stamp.moment is not None:
+                self.versions.require_uncut(ticket, rows)
+            await self._shards.merge(shard_id, rows, stamp)
 
     def store_tombstones(
-        self, ticket: Ticket, tombstones: Sequence[Tombstone], *, more_follow: bool = False
+        self, ticket: Ticket, tombstones: Sequence[Tombstone], greatest: int = 0, *, more_follow: bool = False
     ) -> Reports:
         if more_follow:
             self._shards.deletions.defer_erasure(ticket.shard_id)
-        return self.writes.follow(partial(self.deletions.add_tombstones, ticket, tombstones))
+        return self.writes.follow(partial(self.deletions.add_tombstones, ticket, tombstones, greatest))
 
     def read(self, ticket: Ticket, start: int, end: int, selection: Selection = EVERYTHING) -> OwnerPages:
         return self._scan(self._gate.read, ticket, start, end, Purpose.READ, selection)

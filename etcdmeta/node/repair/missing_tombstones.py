@@ -21,12 +21,11 @@ from etcdmeta.model.holders import find_last_loss, list_holders, list_possible_h
 from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.data.tombstones import Tombstone
-from etcdmeta.node.owner.deletions import TicketUse
-from etcdmeta.node.owner.row_gate import RowGate
+from etcdmeta.node.owner.row_gate import RowGate, TicketUse
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.client import DeletionsUnknown
-from etcdmeta.node.wire.deletion_peers import DeletionPeers
+from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import Destination, Ticket
 from etcdmeta.store import MetaStore
 
@@ -46,12 +45,11 @@ class _Fetch(NamedTuple):
 class MissingTombstones:
     """Belongs to the node's event loop."""
 
-    def __init__(
-        self, store: MetaStore, gate: RowGate, shards: LocalShards, peers: DeletionPeers, times: NodeTimes
-    ) -> None:
+    def __init__(self, store: MetaStore, gate: RowGate, shards: LocalShards, peers: Peers, times: NodeTimes) -> None:
         self._store = store
         self._gate = gate
         self._deletions = shards.deletions
+        self._versions = shards.versions
         self._peers = peers
         self._patience = times.send_timeout / 2  # The router takes a longer silence for a failure.
         self._fetches: dict[int, dict[int, _Fetch]] = {}
@@ -132,7 +130,9 @@ class MissingTombstones:
         """The pull brings the tombstones, too, but it may wait for the rows of other holders and other shards."""
         try:
             tombstones = await self._list_tombstones(holder)
+            greatest = await self._peers.versions.ask(holder, TicketUse.EXPORT)
             async with self._gate.admit(ticket) as shard_id:
+                await self._versions.take_over(shard_id, greatest.version)
                 await self._deletions.add(shard_id, tombstones)
                 await self._deletions.change_awaited(shard_id, lambda file: file.awaited - {holder.node_id})
         except EtcdMetaError as error:  # The failure of the pull is shown to operators.
@@ -140,7 +140,7 @@ class MissingTombstones:
 
     async def _list_tombstones(self, holder: Destination) -> list[Tombstone]:
         try:
-            return await self._peers.list_tombstones(holder, TicketUse.EXPORT)
+            return await self._peers.deletions.list_tombstones(holder, TicketUse.EXPORT)
         except DeletionsUnknown:
             return []
 

@@ -22,9 +22,10 @@ from etcdmeta.node.data.batches import FALSE, TRUE, Batch, find_zeroed_keys, key
 from etcdmeta.node.data.column_digests import RANGES_FOR_VERIFICATION, describe_page
 from etcdmeta.node.data.digests import Comparison
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
+from etcdmeta.node.data.stamps import Stamp
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.data.windows import Windows
-from etcdmeta.node.owner.deletions import TicketUse
+from etcdmeta.node.owner.row_gate import TicketUse
 from etcdmeta.node.repair.file_comparison import compare_files
 from etcdmeta.node.storage.shards import LocalShards
 from etcdmeta.node.times import NodeTimes
@@ -173,8 +174,9 @@ class RowSharing:
             if missing := set(own).difference(theirs):
                 counts[owner.node_id] = len(missing)
         if lacking := [tombstone for tombstone in own if tombstone not in everywhere]:
+            greatest = self._shards.versions.find(self._job.shard_id)
             for owner in self._job.send_to:
-                await self._peers.deletions.add_tombstones(owner, lacking)
+                await self._peers.deletions.add_tombstones(owner, lacking, greatest=greatest)
         return counts
 
     async def _share_page(self, page: _Page) -> None:
@@ -227,7 +229,7 @@ class RowSharing:
         """Sends rows, and repeats that while the owner is busy. A job without progress is cancelled in the end."""
         for refusals in itertools.count(1):
             try:
-                await self._peers.write(owner, rows)
+                await self._peers.write(owner, rows, stamp=Stamp(self._shards.versions.find(self._job.shard_id)))
             except RowsDeleted as refusal:
                 rows = await run_in_thread(refusal.tombstones.remove_covered, rows)
             except NodeBusy:

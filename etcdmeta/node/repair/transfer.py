@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection, Mapping
 from contextlib import aclosing, suppress
 
@@ -11,14 +12,15 @@ from etcdmeta.copies.shard_transfer import find_job_rules, take_over_headway
 from etcdmeta.copies.sharing import ShareJob, ShareResult
 from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.dataplane.wire.source_errors import blaming_source, is_link_failure
-from etcdmeta.errors import ShardDamaged
+from etcdmeta.errors import NodeBusy, ShardDamaged
 from etcdmeta.model.entities import ShardOwner
 from etcdmeta.model.files_after_restore_rules import find_owner
 from etcdmeta.model.size_record import ShardSize
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.data.pages import count_text_bytes
 from etcdmeta.node.data.windows import ALL_TIMES
-from etcdmeta.node.owner.deletions import TicketUse, TombstonesFirst
+from etcdmeta.node.owner.deletions import TombstonesFirst
+from etcdmeta.node.owner.row_gate import TicketUse
 from etcdmeta.node.repair.copy_reports import CopyReports
 from etcdmeta.node.repair.fetching import RowFetch
 from etcdmeta.node.repair.file_fetching import FileFetch
@@ -95,7 +97,7 @@ class RowTransfer(ShardTransfer):
     async def give_tombstones(self, shard_id: int, owner: Destination) -> None:
         """Sends the readable ones. Damaged leftover files do that before their owner stops waiting for them."""
         if tombstones := await self._shards.deletions.list_tombstones(shard_id, may_be_damaged=True):
-            await self._peers.deletions.add_tombstones(owner, tombstones)
+            await self._peers.deletions.add_tombstones(owner, tombstones, greatest=self._shards.versions.find(shard_id))
 
     async def share(self, job: ShareJob) -> ShareResult:
         result = await RowSharing(self._store.latest(), self._shards, self._peers, job, self._times).run()
@@ -124,6 +126,8 @@ class RowTransfer(ShardTransfer):
         files = FileFetch(self._shards, self._peers, job, rules, self._times, reports, resumption)
         if not self._may_trust_digests(rules):
             await self._shards.digests.forget(job.shard.id)
+        if job.attempt == MERGE_ATTEMPT:  # The node serves each row at once, and the source may never finish.
+            await self._copy_greatest_version(job)
         try:
             await self._copy_rows(job, rules, files, reports, resumption, has_tombstones=False)
         except TombstonesFirst:
@@ -132,7 +136,21 @@ class RowTransfer(ShardTransfer):
         # A deletion that has failed meanwhile may have hidden rows at the source without reaching this node.
         knows_deletions = self._peers.known[job.source.node_id].knows_deletions
         await self._take_over_awaited(job, await self._copy_tombstones(job, reports) if knows_deletions else ())
+        await self._copy_greatest_version(job)
         await files.take_over_digests()
+
+    async def _copy_greatest_version(self, job: CopyJob) -> None:
+        """Asks again while the source is busy with writes from before the copy."""
+        source = Destination(job.source.node_id, job.source.host, job.ticket)
+        greatest, refusals = None, 0
+        while greatest is None:
+            try:
+                with blaming_source(unless=NodeBusy):
+                    greatest = await self._peers.versions.ask(source, TicketUse.EXPORT)
+            except NodeBusy:
+                refusals += 1
+                await asyncio.sleep(self._times.choose_busy_pause(refusals))
+        await self._shards.versions.take_over(job.shard.id, greatest.version)
 
     async def _take_over_awaited(self, job: CopyJob, awaited_by_source: Collection[int]) -> None:
         """A copy lacks what its source lacks. A pull only adds the tombstones of one node."""

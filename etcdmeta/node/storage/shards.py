@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing, nullcontext, suppress
 from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
@@ -37,6 +37,7 @@ from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.rows import FIRST_KEY, RowKey, key_before
 from etcdmeta.node.data.selection import EVERYTHING, Selection
+from etcdmeta.node.data.stamps import Stamp
 from etcdmeta.node.data.streams import OwnerPages, Pages
 from etcdmeta.node.storage import row_digests
 from etcdmeta.node.storage.base import AnyStorage, ColumnStorage
@@ -45,6 +46,7 @@ from etcdmeta.node.storage.checked import CheckedShard
 from etcdmeta.node.storage.compactions import LocalCompactions
 from etcdmeta.node.storage.deletions import LocalDeletions
 from etcdmeta.node.storage.digests import LocalDigests
+from etcdmeta.node.storage.greatest_versions import GreatestVersions
 from etcdmeta.node.storage.intact_rows import BlockingPages, IntactRows
 from etcdmeta.node.storage.query_calls import QueryCalls
 from etcdmeta.node.storage.room import require_room
@@ -97,6 +99,7 @@ class LocalShards:
         self._merges = JoinedMerges[Batch](
             self._calls, "merge", self._store_written, self._measure_page, attrgetter("nbytes")
         )
+        self.versions = GreatestVersions(storage.folder, self._calls)
         self.queries = QueryCalls(storage, self._calls, times)
         self.deletions = LocalDeletions(self._catalog, self._calls, times, supervisor or Supervisor())
         self.digests = LocalDigests(self._catalog, self._calls)
@@ -125,16 +128,18 @@ class LocalShards:
 
     # --- Storing
 
-    async def merge(self, shard_id: int, rows: Batch) -> None:
+    async def merge(self, shard_id: int, rows: Batch, stamp: Stamp | None = None) -> None:
         """Stores rows durably, which count as checked from now on. Refuses all if one is deleted."""
         if rows:
-            await self._merges.merge(shard_id, rows)
+            with nullcontext() if stamp is None else self.versions.counting(shard_id, stamp):
+                await self._merges.merge(shard_id, rows)
 
     def _store_written(self, shard_id: int, batches: Sequence[Batch]) -> None:
         shard, rows = self._shard(shard_id), join_batches(batches)
         # This comes before equal keys are reduced, or a deleted row could be acknowledged behind a newer one.
         if (refusal := shard.tombstones().all.find_refusal(rows)) is not None:
             raise refusal
+        self.versions.save_bound(shard_id)
         shard.merge(replace_column(rows, "checked", pa.repeat(TRUE, len(rows))))
 
     def _find_budget(self, shard_id: int) -> PageBudget:
@@ -428,6 +433,7 @@ class LocalShards:
         def drop() -> None:
             _end_salvage(shard)
             shard.drop()
+            self.versions.remove(shard_id)
 
         await self._calls.run(Call("drop", shard_id, Purpose.BACKGROUND, LONG_CALL_SECONDS, ends_at_hang=True), drop)
 

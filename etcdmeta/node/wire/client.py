@@ -32,7 +32,7 @@ class CannotCompare(Exception):
 
 
 class PathUnknown(Exception):
-    """The other node does not know selections, queries, saved digests or whole files."""
+    """The other node does not know selections, queries, saved digests, whole files or greatest versions."""
 
 
 class ColumnsUnknown(Exception):
@@ -126,6 +126,8 @@ def _require_abilities(sent: SentRequest, peer: Abilities, status: int) -> None:
     if path in _COMPARING_PATHS and status in _UNKNOWN_PATH:
         raise CannotCompare
     if path in _SELECTING_PATHS and (not peer.knows_columns or status in _UNKNOWN_PATH):
+        raise PathUnknown
+    if path == encoding.GREATEST_PATH and status in _UNKNOWN_PATH:
         raise PathUnknown
     if path == encoding.EXPORT_DIGESTS_PATH and not peer.knows_windows:
         raise PathUnknown

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import pyarrow as pa
+
 from etcdmeta.dataplane.wire.client import (
     OnProgress,
     as_remote_errors,
@@ -13,13 +15,15 @@ from etcdmeta.dataplane.wire.client import (
     relay,
 )
 from etcdmeta.dataplane.wire.encoding import receive_page
-from etcdmeta.errors import PointsRefused, ShardUnavailable
-from etcdmeta.node.data.batches import Batch
+from etcdmeta.errors import ConcurrentDeletion, EtcdMetaError, PointsRefused, ShardUnavailable
+from etcdmeta.node.data.batches import Batch, int64, replace_column
 from etcdmeta.node.data.selection import Selection
+from etcdmeta.node.data.stamps import Stamp
 from etcdmeta.node.data.streams import Answering
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.data.tombstones import Tombstone, decode_tombstones, encode_tombstones
-from etcdmeta.node.owner.deletions import Inventory, ListedTombstones, TicketUse
+from etcdmeta.node.owner.deletions import Inventory, ListedTombstones
+from etcdmeta.node.owner.row_gate import TicketUse
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.client import NodeClient
@@ -31,6 +35,28 @@ class RowsDeleted(PointsRefused):
     """An owner has refused rows because its ``tombstones`` cover some. The sender must send the others again."""
 
     tombstones: TombstoneSet
+    next_version = 0
+    """The least automatic version that rows would get if they were sent again."""
+
+    def find_covered(self, rows: Batch) -> pa.BooleanArray:
+        """Says for each row whether it would be refused again. Automatic versions are null. This blocks."""
+        return self.tombstones.find_covered(self._fill_versions(rows))
+
+    def explain(self, covered: Batch) -> EtcdMetaError:
+        """Returns the error for the covered rows of one write. This blocks."""
+        refusal = self.tombstones.find_refusal(self._fill_versions(covered))
+        assert refusal is not None
+        if not covered["version"].null_count:
+            return refusal
+        # Clients discard points after `PointsRefused`, but these get other versions when they are written again.
+        remedy = (
+            "write them again; they are stored once the node's clock has passed that time; "
+            "if that is far ahead, see `etcdmeta health`"
+        )
+        return ConcurrentDeletion(refusal.message, value=refusal.value, rule=refusal.rule, remedy=remedy)
+
+    def _fill_versions(self, rows: Batch) -> Batch:
+        return replace_column(rows, "version", rows["version"].fill_null(int64(self.next_version)))
 
 
 class DeletionPeers:
@@ -63,16 +89,17 @@ class DeletionPeers:
         tombstones: Sequence[Tombstone],
         on_progress: OnProgress | None = None,
         *,
+        greatest: int = 0,
         more_follow: bool = False,
     ) -> None:
-        """See `Peers.write`. With ``more_follow``, the owner defers the erasure."""
+        """See `Peers.write`, and `Stamp` for ``greatest``. With ``more_follow``, the owner defers the erasure."""
         if to.node_id == self._node_id:
             with as_remote_errors():
-                reports = self._own.store_tombstones(to.ticket, tombstones, more_follow=more_follow)
+                reports = self._own.store_tombstones(to.ticket, tombstones, greatest, more_follow=more_follow)
                 await await_own_result(reports, on_progress or ignore_progress)
             return
         path, body = encoding.ADD_TOMBSTONES_PATH, encode_tombstones(tombstones)
-        query = f"&{encoding.MORE_FOLLOW}=1" if more_follow else ""
+        query = encoding.encode_stamp(Stamp(greatest)) + (f"&{encoding.MORE_FOLLOW}=1" if more_follow else "")
         async with self._client.request("POST", to, path, query=query, body=body, on_progress=on_progress) as response:
             await await_result(to, response, on_progress or ignore_progress)
 

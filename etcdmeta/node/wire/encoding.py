@@ -1,24 +1,27 @@
 """How the requests for rows look between nodes. etcdmeta/docs/wire.md describes it for other languages.
 
 Nodes of the previous release and of other languages rely on it. The latter need not know the paths for differences,
-digests, whole files, selections, queries and deletions, or `COLUMNS_TYPE`. Release 0.7.0 uses an ability only if the
-answers have its header.
+digests, whole files, selections, queries, deletions and greatest versions, or `COLUMNS_TYPE`. Release 0.7.0 uses an
+ability only if the answers have its header.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import Annotated
 
 from pydantic import Field, RootModel
 
-from etcdmeta import errors
+from etcdmeta import clock, errors
 from etcdmeta.model.bounded_json import BoundedModel
+from etcdmeta.model.durations import SECOND
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.digests import Comparison, RowDigest
 from etcdmeta.node.data.row_json import Int64, encode_json
 from etcdmeta.node.data.rows import RowKey
+from etcdmeta.node.data.stamps import MAX_VERSION, RULE_UNKNOWN, GreatestVersion, Stamp, to_nanoseconds
 from etcdmeta.node.data.windows import DIGEST_BYTES, WindowDigests, Windows
 
 WRITE_PATH = "/shard/write"
@@ -52,6 +55,9 @@ HAS_TOMBSTONES = "has_tombstones"
 HAS_TOMBSTONES_QUERY = f"&{HAS_TOMBSTONES}=1"
 MORE_FOLLOW = "more_follow"
 """A parameter of added tombstones: the asker may add others before it waits for the erasure."""
+GREATEST_PATH = "/shard/greatest-version"
+GREATEST_HEADER = "X-Greatest-Version"
+"""In the answer to that path, and to a write whose stamp has an age."""
 COLUMNS_TYPE = "application/vnd.etcdmeta.columns"
 """The media type of `row_arrow`."""
 KEEPS_HEADER = "X-Keeps"
@@ -61,6 +67,11 @@ MAX_FILES_REQUEST_BYTES = 32_000_000
 
 _MAX_DIGESTS = 256
 _MAX_ROWS_PER_DIGEST = 1024
+_SLOWEST_RATE = 0.9
+"""Of an owner's monotonic clock, compared with the sender's. An age that counted for too much would hide a write."""
+_NUMBER = "([0-9]{1,19})"
+_STAMP = re.compile(rf"{_NUMBER}(?:\.{_NUMBER}\.{_NUMBER})?")
+_GREATEST = re.compile(rf"{_NUMBER}\.{_NUMBER}\.([01])")
 
 
 class _Ranges(BoundedModel, RootModel[list[int]]):
@@ -148,3 +159,43 @@ def decode_ranges(body: bytes, comparison: Comparison) -> list[int]:
     if not all(0 <= index <= len(comparison.digests) for index in indexes):
         raise ValueError("there is no such range")
     return indexes
+
+
+def encode_stamp(stamp: Stamp | None) -> str:
+    """Returns a parameter for the query of a request that is about to be sent."""
+    if stamp is None:
+        return ""
+    if stamp.moment is None:
+        return f"&stamp={stamp.greatest}"
+    return f"&stamp={stamp.greatest}.{stamp.time}.{to_nanoseconds(clock.monotonic() - stamp.moment)}"
+
+
+def decode_stamp(query: Mapping[str, str]) -> Stamp | None:
+    """Call it as soon as the request has arrived. Raises `InvalidInput`."""
+    if (text := query.get("stamp")) is None:
+        return None
+    match = _STAMP.fullmatch(text)
+    if match is None or max(int(match[1]), int(match[2] or 0)) > MAX_VERSION:
+        raise errors.InvalidInput(
+            f"invalid stamp {text[:70]!r}",
+            value=text[:70],
+            rule=f"it is one decimal number up to {MAX_VERSION}, or three with dots between them",
+            remedy="see `etcdmeta help wire`",
+        )
+    if match[2] is None:
+        return Stamp(int(match[1]))
+    return Stamp(int(match[1]), clock.monotonic() - _SLOWEST_RATE * int(match[3]) / SECOND, int(match[2]))
+
+
+def encode_greatest(answer: GreatestVersion) -> str:
+    return f"{answer.version}.{answer.time}.{answer.is_complete:d}"
+
+
+def decode_greatest(host: str, headers: Mapping[str, str]) -> GreatestVersion:
+    """Raises `ShardUnavailable`."""
+    if (text := headers.get(GREATEST_HEADER)) is None:
+        return RULE_UNKNOWN
+    match = _GREATEST.fullmatch(text)
+    if match is None or max(int(match[1]), int(match[2])) > MAX_VERSION:
+        raise errors.ShardUnavailable(f"{host} sent an invalid greatest version")
+    return GreatestVersion(int(match[1]), int(match[2]), match[3] == "1")

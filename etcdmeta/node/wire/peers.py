@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager, suppress
+from functools import partial
 from typing import NamedTuple
 
 from aiohttp import ClientResponse, StreamReader
@@ -24,14 +25,16 @@ from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.rows import key_before
 from etcdmeta.node.data.selection import EVERYTHING, Selection
+from etcdmeta.node.data.stamps import RULE_UNKNOWN, GreatestVersion, Stamp
 from etcdmeta.node.data.streams import Answering, OwnerPages
 from etcdmeta.node.data.windows import WindowDigests
-from etcdmeta.node.owner.shards import Differences, GuardedShards
+from etcdmeta.node.owner.shards import Differences, GuardedShards, StampedRows
 from etcdmeta.node.wire import encoding, questions
 from etcdmeta.node.wire.client import ColumnsUnknown, KnownPeers, NodeClient, PathUnknown
 from etcdmeta.node.wire.deletion_peers import DeletionPeers
 from etcdmeta.node.wire.file_peers import FilePeers
 from etcdmeta.node.wire.paused_reads import PausedReads
+from etcdmeta.node.wire.version_peers import VersionPeers
 from etcdmeta.replication import Destination, remote_error
 from etcdmeta.threads import run_in_thread
 
@@ -59,14 +62,17 @@ class Peers:
         self.known = KnownPeers(node_id)
         self.client = NodeClient(certificates, self.known, token)
         self.deletions = DeletionPeers(node_id, own, self.client)
+        self.versions = VersionPeers(node_id, own.versions, self.client)
         self.files = FilePeers(self.client)
         self._paused_reads = PausedReads(count_files(PAUSED_READS_PART))
 
     async def close(self) -> None:
         await self.client.close()
 
-    async def write(self, to: Destination, rows: Batch, on_progress: OnProgress | None = None) -> None:
-        """Returns when the rows are durable on that owner.
+    async def write(
+        self, to: Destination, rows: Batch, on_progress: OnProgress | None = None, stamp: Stamp | None = None
+    ) -> GreatestVersion:
+        """Returns when the rows are durable on that owner. The result counts only if the ``stamp`` has a moment.
 
         ``on_progress`` gets the owner's `WriteQueue.progress` while the write waits or is refused. With it, the write
         has no timeout: the caller must cancel it.
@@ -74,34 +80,41 @@ class Peers:
         Raises `RowsDeleted` if the owner refuses the rows because a deletion covers some of them.
         """
         try:
-            await self._write(to, rows, on_progress)
+            return await self._write(to, rows, on_progress, stamp)
         except PointsRefused:
             await self.deletions.require_not_deleted(to, rows)
             raise
 
-    async def _write(self, to: Destination, rows: Batch, on_progress: OnProgress | None) -> None:
+    async def _write(
+        self, to: Destination, rows: Batch, on_progress: OnProgress | None, stamp: Stamp | None
+    ) -> GreatestVersion:
         if to.node_id == self._node_id:
-            await write_own(self._own.writes, to, rows, on_progress or ignore_progress)
+            await write_own(self._own.writes, to, StampedRows(rows, stamp), on_progress or ignore_progress)
             self.known.note_write(has_columns=self._own.has_columns(to.ticket))
-            return
-        may_try_columns = True
+            return (stamp and self._own.versions.answer_write(to.ticket, stamp)) or RULE_UNKNOWN
+        post = partial(self._post, to, on_progress, stamp)
+        may_try_columns, answers = True, []
         while rows:
             if may_try_columns and self.known[to.node_id].knows_columns:
                 may_try_columns = False
                 with suppress(ColumnsUnknown):
-                    await self._post(to, row_arrow.encode_batch(rows), encoding.COLUMNS_TYPE, on_progress)
-                    return
+                    answers.append(await post(row_arrow.encode_batch(rows), encoding.COLUMNS_TYPE))
+                    break
             count = PageBudget.AS_ROWS.count_first_page(rows)
-            await self._post(to, row_json.encode_rows(rows[:count]), JSON_TYPE, on_progress)
+            answers.append(await post(row_json.encode_rows(rows[:count]), JSON_TYPE))
             rows = rows[count:]
+        return answers[0] if answers else RULE_UNKNOWN  # The later ones may count this very write.
 
-    async def _post(self, to: Destination, body: bytes, body_type: str, on_progress: OnProgress | None) -> None:
-        path = encoding.WRITE_PATH
+    async def _post(
+        self, to: Destination, on_progress: OnProgress | None, stamp: Stamp | None, body: bytes, body_type: str
+    ) -> GreatestVersion:
+        path, query = encoding.WRITE_PATH, encoding.encode_stamp(stamp)
         async with self.client.request(
-            "POST", to, path, body=body, body_type=body_type, on_progress=on_progress
+            "POST", to, path, query=query, body=body, body_type=body_type, on_progress=on_progress
         ) as response:
             self.known.note_write(has_columns=response.headers.get(encoding.KEEPS_HEADER) == encoding.KEEPS_COLUMNS)
             await await_result(to, response, on_progress or ignore_progress)
+            return encoding.decode_greatest(to.host, response.headers)
 
     def read(self, owner: Destination, start: int, end: int, selection: Selection = EVERYTHING) -> OwnerPages:
         """Yields an owner's selected rows. Also raises `ReadInterrupted`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
+from http import HTTPStatus
 
 from aiohttp import web
 
@@ -26,12 +27,15 @@ from etcdmeta.node.data.batches import Batch
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.queries import Question
 from etcdmeta.node.data.selection import Selection
+from etcdmeta.node.data.stamps import Stamp
 from etcdmeta.node.data.streams import OwnerPages
 from etcdmeta.node.data.tombstones import decode_tombstones, encode_tombstones
-from etcdmeta.node.owner.deletions import TicketUse
-from etcdmeta.node.owner.shards import Differences, GuardedShards
+from etcdmeta.node.owner.row_gate import TicketUse
+from etcdmeta.node.owner.shards import Differences, GuardedShards, StampedRows
 from etcdmeta.node.wire import encoding, file_encoding, questions
 from etcdmeta.threads import run_in_thread
+
+_STAMP = web.RequestKey("stamp", Stamp)
 
 
 class NodeServer(NodePort[GuardedShards]):
@@ -40,6 +44,7 @@ class NodeServer(NodePort[GuardedShards]):
     def _list_node_routes(self) -> list[web.RouteDef]:
         return [
             web.post(encoding.WRITE_PATH, self._write),
+            web.get(encoding.GREATEST_PATH, self._tell_greatest_version, allow_head=False),
             web.get(encoding.READ_PATH, self._read, allow_head=False),
             web.post(encoding.SELECT_PATH, self._select),
             web.post(encoding.QUERY_PATH, self._query),
@@ -65,13 +70,26 @@ class NodeServer(NodePort[GuardedShards]):
         response.headers[encoding.FILES_HEADER] = "1"
         await super()._announce_abilities(request, response)
         has_columns = False
-        with suppress(InvalidInput):  # the answer says that the ticket is invalid
-            has_columns = self._shards is not None and self._shards.has_columns(get_ticket(request))
+        if self._shards is not None:
+            with suppress(InvalidInput):  # the answer says that the ticket is invalid
+                ticket = get_ticket(request)
+                has_columns = self._shards.has_columns(ticket)
+                if _STAMP in request and (answer := self._shards.versions.answer_write(ticket, request[_STAMP])):
+                    response.headers[encoding.GREATEST_HEADER] = encoding.encode_greatest(answer)
         response.headers[encoding.KEEPS_HEADER] = encoding.KEEPS_COLUMNS if has_columns else encoding.KEEPS_ROWS
 
     async def _write(self, request: web.Request) -> web.StreamResponse:
+        if (stamp := encoding.decode_stamp(request.query)) is not None:
+            request[_STAMP] = stamp
         decode = row_arrow.decode_batch if request.content_type == encoding.COLUMNS_TYPE else row_json.decode_rows
-        return await receive_write(request, (await self._wait_for_shards()).writes, decode)
+        writes = (await self._wait_for_shards()).writes
+        return await receive_write(request, writes, lambda body: StampedRows(decode(body), stamp))
+
+    async def _tell_greatest_version(self, request: web.Request) -> web.StreamResponse:
+        shards = await self._wait_for_shards()
+        answer = await shards.versions.answer_question(get_ticket(request), _get_ticket_use(request))
+        headers = {encoding.GREATEST_HEADER: encoding.encode_greatest(answer)}
+        return web.Response(status=HTTPStatus.NO_CONTENT, headers=headers)
 
     async def _read(self, request: web.Request) -> web.StreamResponse:
         shards = await self._wait_for_shards()
@@ -143,10 +161,11 @@ class NodeServer(NodePort[GuardedShards]):
         return await stream_answer(request, answering, questions.encode_answer)
 
     async def _add_tombstones(self, request: web.Request) -> web.StreamResponse:
+        stamp = encoding.decode_stamp(request.query) or Stamp(0)
         tombstones = await run_in_thread(decode_tombstones, await read_body(request))
         shards = await self._wait_for_shards()
         more_follow = encoding.MORE_FOLLOW in request.query
-        reports = shards.store_tombstones(get_ticket(request), tombstones, more_follow=more_follow)
+        reports = shards.store_tombstones(get_ticket(request), tombstones, stamp.greatest, more_follow=more_follow)
         async with aclosing(reports):
             return await answer_write(request, reports)
 

@@ -39,9 +39,9 @@ class DeletionResult:
     ``remaining`` is empty if the values have left the files of all nodes. A dry run lists the files that may have
     selected values besides the counted ones, such as those of an earlier deletion that are not erased yet.
 
-    ``refuses_writes_until`` is None, unless selected points have versions that are ahead of the clock. The deletion
-    then also refuses new writes of the selected series and times, until this time in nanoseconds since 1970.
-    ``warning`` says that in a sentence, with the way around it.
+    ``refuses_writes_until`` is None, unless selected points have versions of their own, or from 0.7.0, that are ahead
+    of the clock. The deletion then also refuses new writes of the selected series and times, until this time in
+    nanoseconds since 1970. ``warning`` says that in a sentence, with the way around it.
     """
 
     series: int

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from itertools import groupby
@@ -31,11 +31,12 @@ from etcdmeta.node.asking.deletion.pausing import PAUSED_DELETION
 from etcdmeta.node.asking.deletion.request import DeletionRequest
 from etcdmeta.node.asking.deletion.results import DeletionResult, NodeFiles, RemainingFiles, warn_of_refused_writes
 from etcdmeta.node.asking.deletion.survey import NodeFindings, Survey, require_able_nodes
-from etcdmeta.node.asking.versions import MAX_LEAD, Versions
+from etcdmeta.node.asking.versions import MAX_LEAD
+from etcdmeta.node.data.stamps import LATEST_CLOCK
 from etcdmeta.node.data.tombstones import Tombstone, make_tombstone
 from etcdmeta.node.owner.extent import Extent, join_series
 from etcdmeta.node.times import NodeTimes
-from etcdmeta.node.wire.deletion_peers import DeletionPeers
+from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication import AsyncRouter, Destination
 from etcdmeta.replication.tickets import require_trusted
 from etcdmeta.store.async_store import AsyncMetaStore
@@ -55,6 +56,8 @@ class _Target(NamedTuple):
     tombstone: Tombstone
     newer_tombstones: Collection[Tombstone]
     """See `ShardFindings`. They are sent along."""
+    greatest: int
+    """The owners count this version. A tombstone that is above it has taken a version that a writer has brought."""
 
     @property
     def time(self) -> int:
@@ -62,7 +65,7 @@ class _Target(NamedTuple):
 
 
 class Deletion:
-    """One call of `DatabaseNode.delete`. It runs on the node's event loop."""
+    """One call of `DatabaseNode.delete`. It runs on the node's event loop. ``now``: the clock for versions."""
 
     _snapshot: Snapshot
     """From the beginning of the deletion. A shard that is created later has no point that was acknowledged before."""
@@ -70,14 +73,14 @@ class Deletion:
     def __init__(
         self,
         store: AsyncMetaStore,
-        peers: DeletionPeers,
-        versions: Versions,
+        peers: Peers,
+        now: Callable[[], int],
         times: NodeTimes,
         request: DeletionRequest,
     ) -> None:
         self._store = store
-        self._peers = peers
-        self._versions = versions
+        self._peers = peers.deletions
+        self._now = now
         self._request = request
         self._actor = request.actor or ACTING_FOR.get()
         self._paused = PAUSED_DELETION.get()
@@ -113,17 +116,17 @@ class Deletion:
 
     async def _find_targets(self) -> DeletionResult:
         request, snapshot = self._request, self._snapshot
-        own_version = self._versions.reserve(1)
+        own_version = min(self._now(), LATEST_CLOCK)
         tombstone_for = cache(partial(make_tombstone, request.selection, request.start, request.end))
         tombstone_for(own_version)  # A selection that is too large is refused before any owner works on it.
         total = Extent()
 
         async def add_target(policy: str, shard_id: int) -> None:
             nonlocal total
-            extent, newer_tombstones = await self._survey.measure(snapshot, shard_id, own_version)
+            extent, newer_tombstones, greatest = await self._survey.measure(snapshot, shard_id, own_version)
             total = Extent(total.values + extent.values, series=join_series([total, extent]))
             tombstone = tombstone_for(max(own_version, extent.version))
-            self._targets.append(_Target(policy, shard_id, tombstone, newer_tombstones))
+            self._targets.append(_Target(policy, shard_id, tombstone, newer_tombstones, max(own_version, greatest)))
 
         for policy in request.find_policies(snapshot):
             shards = await run_in_thread(request.find_shards, snapshot, policy)
@@ -132,9 +135,12 @@ class Deletion:
         return self._add_warning(result)
 
     def _add_warning(self, result: DeletionResult) -> DeletionResult:
-        """A tombstone has the greatest version of the selected rows, and refuses all writes up to that."""
-        request, now = self._request, self._versions.reserve(1)
-        ahead = [target for target in self._targets if target.tombstone.version > now + MAX_LEAD]
+        """A tombstone has the greatest version of the selected rows, and refuses all writes up to that.
+
+        Automatic versions get above it at once, unless the owners do not count it.
+        """
+        request, now = self._request, self._now()
+        ahead = [each for each in self._targets if each.tombstone.version > max(each.greatest, now + MAX_LEAD)]
         if not ahead:
             return result
         until = max(target.tombstone.version for target in ahead)
@@ -183,7 +189,8 @@ class Deletion:
         (target,) = targets
         tombstones = [*target.newer_tombstones, target.tombstone]
         on_progress = partial(self._router.note_progress, to)
-        await self._peers.add_tombstones(to, tombstones, on_progress, more_follow=self._paused is not None)
+        more_follow = self._paused is not None
+        await self._peers.add_tombstones(to, tombstones, on_progress, greatest=target.greatest, more_follow=more_follow)
         self._survey.note_answer(to.node_id)
         self._stored_on.append(to)
 

@@ -19,11 +19,11 @@ from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.asking.deletion.request import DeletionRequest
 from etcdmeta.node.data.streams import Answering
 from etcdmeta.node.data.tombstones import Tombstone
-from etcdmeta.node.owner.deletions import TicketUse
 from etcdmeta.node.owner.extent import Extent, join_series
+from etcdmeta.node.owner.row_gate import TicketUse
 from etcdmeta.node.times import NodeTimes
 from etcdmeta.node.wire.client import DeletionsUnknown
-from etcdmeta.node.wire.deletion_peers import DeletionPeers
+from etcdmeta.node.wire.peers import Peers
 from etcdmeta.replication.tickets import Destination, Ticket, find_count_revision, make_destination, require_trusted
 from etcdmeta.store.async_store import AsyncMetaStore
 
@@ -43,18 +43,22 @@ class ShardFindings(NamedTuple):
     """``newer_tombstones``: those of the shard whose versions are greater than the asking node's own.
 
     A deletion that has failed may have left them on only some owners, where they hide the rows and their versions.
+
+    ``greatest``: the shard's greatest automatic version. It is 0 if no row or tombstone is above the node's own.
     """
 
     extent: Extent
     newer_tombstones: Collection[Tombstone] = ()
+    greatest: int = 0
 
 
 class Survey:
     """Belongs to one deletion, and to the node's event loop."""
 
-    def __init__(self, store: AsyncMetaStore, peers: DeletionPeers, request: DeletionRequest, times: NodeTimes) -> None:
+    def __init__(self, store: AsyncMetaStore, peers: Peers, request: DeletionRequest, times: NodeTimes) -> None:
         self._store = store
-        self._peers = peers
+        self._peers = peers.deletions
+        self._versions = peers.versions
         self._request = request
         self._times = times
         self._silent_nodes: set[int] = set()
@@ -136,16 +140,19 @@ class Survey:
             version=max(each.version for each in extents),
             series=join_series(extents),
         )
-        return ShardFindings(extent, {tombstone for each in answers for tombstone in each.newer_tombstones})
+        newer_tombstones = {tombstone for each in answers for tombstone in each.newer_tombstones}
+        return ShardFindings(extent, newer_tombstones, max(each.greatest for each in answers))
 
     async def _measure_copy(self, owner: Destination, own_version: int) -> ShardFindings:
         request = self._request
         answering = self._peers.measure_extent(owner, request.selection, request.start, request.end)
         extent = Extent.from_answer(await self._await_answer(owner.node_id, answering))
-        if extent.tombstone_version <= own_version:
+        if max(extent.version, extent.tombstone_version) <= own_version:
             return ShardFindings(extent)
-        tombstones = await self._peers.list_tombstones(owner, TicketUse.READ)
-        return ShardFindings(extent, [each for each in tombstones if each.version > own_version])
+        has_newer = extent.tombstone_version > own_version
+        tombstones = await self._peers.list_tombstones(owner, TicketUse.READ) if has_newer else []
+        greatest = await self._versions.ask(owner, TicketUse.READ)
+        return ShardFindings(extent, [each for each in tombstones if each.version > own_version], greatest.version)
 
     async def await_erasure(self, owner: Destination) -> str:
         """Returns why the owner has not confirmed it. Empty if it has. A dry run waits only for a moment."""
