@@ -28,6 +28,14 @@ def monotonic() -> float:
     return _current.monotonic()
 
 
+def counter() -> int:
+    """Returns nanoseconds of the hardware, for comparing durations between machines.
+
+    A time service changes the rate of the monotonic clock by up to 8 % while it corrects the time of day.
+    """
+    return time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW)
+
+
 def sleep(seconds: float) -> None:
     """Blocks the calling thread."""
     _current.sleep(seconds)

@@ -609,18 +609,18 @@ class DatabaseNode(BaseNode):
     ) -> _Serving:
         store, node_id = self.store, self.node_id
         self._start_maintenance(gate, shards)
-        now, waiting_for = self._clock.version_time, self._load_meter.waiting_for
-        router = BatchRouter(AsyncMetaStore(store), peers, node_id, self._times.send_timeout, now, waiting_for)
+        versions, waiting_for = Versions(self._clock.version_time), self._load_meter.waiting_for
+        router = BatchRouter(AsyncMetaStore(store), peers, node_id, self._times.send_timeout, waiting_for)
         admit, choose_budget = partial(self._intake.admit_call, node_id), peers.known.choose_write_budget
         count_written = self._node_metrics.count_written
         await self._report_old_versions()
         checker = self._make_checker()
-        writer = PointWriter(store, router, admit, choose_budget, count_written, checker)
+        writer = PointWriter(store, router, versions, admit, choose_budget, count_written, checker)
         self._parts.callback(writer.close)
         reader = RowReader(router, peers, self._times)
         make_query = partial(ClusterQuery, reader, peers, shards.queries)
         make_listing = partial(ClusterListing, reader, peers)
-        make_deletion = partial(Deletion, AsyncMetaStore(store), peers, now, self._times)
+        make_deletion = partial(Deletion, AsyncMetaStore(store), peers, versions, self._times)
         return _Serving(guarded, writer, reader, make_query, make_listing, make_deletion, calls)
 
     async def _report_old_versions(self) -> None:

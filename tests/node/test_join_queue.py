@@ -36,7 +36,7 @@ class Writers:
     async def write(self, options=OPTIONS):
         """Returns the latency."""
         began = clock.monotonic()
-        await self.queue.join(SmallWrite([], 1, 0, options), self._write_alone)
+        await self.queue.join(SmallWrite([], 1, options), self._write_alone)
         return clock.monotonic() - began
 
     async def _write_alone(self, size=1):

@@ -188,26 +188,6 @@ def test_a_damaged_file_of_versions_is_ignored(meta_store, tmp_path, content):
     assert not list(IssuedVersions(meta_store, tmp_path / "versions.json", time.time_ns).find_problems())
 
 
-def test_versions_are_saved_without_a_stop(meta_store, tmp_path):
-    meta_store.add_node("db-1:8088")
-    database, path = meta_store.create_database("db"), tmp_path / "versions.json"
-    ahead = time.time_ns() + DAY
-
-    async def write():
-        issued = IssuedVersions(meta_store, path, lambda: ahead)
-        for name in ("db", "unknown"):
-            issued.note(name, ahead)
-        saving = asyncio.create_task(issued.keep_saving(0.001))
-        async with asyncio.timeout(TIMEOUT):
-            while not path.exists() and not saving.done():
-                await asyncio.wait([saving], timeout=0.001)
-        assert not list(issued.find_problems())
-
-    asyncio.run(write())
-    (problem,) = IssuedVersions(meta_store, path, time.time_ns).find_problems()
-    assert problem.database_ids == (database.id,)
-
-
 # --- Large clusters
 
 UNREACHABLE = NodeProblem(kind="unreachable", node_ids=(7,))

@@ -277,22 +277,23 @@ def all_clocks_ahead():
 
 
 def write_ahead(rig, **options):
-    """Returns a node that has written a point while its clock was a day ahead, the database, and that version."""
+    """Returns a node with a point whose version is a day ahead, the database, and that version. No owner counts it."""
     (node,) = rig.start_nodes(1, **options)
-    database = rig.create_database(1)
+    database, version = rig.create_database(1), time.time_ns() + DAY
     node.write(database, [DataPoint(time.time_ns(), "cpu", {}, {"load": "0"})])
-    with all_clocks_ahead():
-        node.write(database, [DataPoint(time.time_ns(), "cpu", {}, {"load": "1"})])
-    return node, database, max(row.version for row in node.read(database))
+    node.write(database, [DataPoint(time.time_ns(), "cpu", {}, {"load": "1"}, version)])
+    return node, database, version
 
 
 def write_new_point(node, database):
     node.write(database, [DataPoint(time.time_ns(), "cpu", {}, {"load": "2"})])
 
 
-def test_versions_that_are_ahead_are_reported_also_after_a_restart(rig):
+def test_versions_of_the_previous_release_are_reported_while_they_are_ahead(rig):
     node, database, version = write_ahead(rig)
     node.stop()
+    issued = {"version": 1, "databases": {rig.store.read_consistent().database(database).id: str(version)}}
+    (node.config.data_dir / "versions.json").write_text(json.dumps(issued))
     rig.make_successor(node).start()
     problem = wait_for_problems(rig, "versions-ahead")["versions-ahead"]
     assert 0 < problem.until - version <= MINUTE

@@ -17,9 +17,10 @@ import pytest
 from etcdmeta import MetaStore, admin
 from etcdmeta.agent import AgentConfig
 from etcdmeta.embedded.ports import PortLease
-from etcdmeta.model.durations import DAY, HOUR, SECOND
+from etcdmeta.model.durations import DAY, HOUR, MINUTE, SECOND
 from etcdmeta.model.times import MAX_TIME, format_time
 from etcdmeta.node import DatabaseNode, Job, Selection, ShardQuery
+from etcdmeta.node.issued_versions import IssuedVersions
 from etcdmeta.node.storage.catalog import ShardCatalog
 from etcdmeta.reference.front import make_routes
 from etcdmeta.reference.parquet import ParquetStorage
@@ -157,12 +158,12 @@ def test_todays_nodes_continue(release, tmp_path, etcd_binaries, caplog):
             nodes.write_more()
         snapshot = store.read_consistent()
         assert snapshot.cluster.restore_notice is None
-        rewritten = {str(snapshot.database(name).id) for name in ("sqlite", "replicated")}
-    if release in since("0.6"):
-        # A node that had not read the file would replace it by one with only the databases that it has written.
-        then, now = (read_json(each / "db-1/agent/versions.json") for each in (FOLDER / release / "points", folder))
-        assert then["databases"].keys() < now["databases"].keys()
-        assert {key for key, version in then["databases"].items() if now["databases"][key] != version} <= rewritten
+        if release in since("0.6"):
+            path = folder / "db-1/agent/versions.json"
+            issued = {int(key): int(version) for key, version in read_json(path)["databases"].items()}
+            (problem,) = IssuedVersions(store, path, now=lambda: 0).find_problems()
+            assert set(problem.database_ids) == issued.keys()
+            assert 0 < problem.until - max(issued.values()) <= MINUTE
 
 
 @pytest.mark.parametrize("release", since("0.3"))

@@ -1,4 +1,4 @@
-"""`BatchRouter`: the router of a node, whose writes its intake has admitted. It gives them their versions."""
+"""`BatchRouter`: the router of a node, whose writes its intake has admitted. It checks their versions."""
 
 from __future__ import annotations
 
@@ -13,15 +13,14 @@ from weakref import WeakValueDictionary
 
 from etcdmeta import clock
 from etcdmeta.dataplane.asking.parallel import run_all
-from etcdmeta.errors import EtcdMetaError, NotAcknowledged
+from etcdmeta.errors import EtcdMetaError, NotAcknowledged, PointsRefused
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.routing import Route
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.model.timeline import Timeline
-from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
-from etcdmeta.node.asking.stamping import ShardClocks, Stamping
+from etcdmeta.node.asking.routed_rows import RoutedRows, join_parts, split_parts
 from etcdmeta.node.asking.version_search import VersionSearch
-from etcdmeta.node.data.stamps import GreatestVersion
+from etcdmeta.node.asking.versions import Reservation, ShardStamp, ShardTimes, WriteVersions
 from etcdmeta.node.owner.row_gate import TicketUse
 from etcdmeta.node.wire.deletion_peers import RowsDeleted
 from etcdmeta.node.wire.peers import Peers
@@ -29,15 +28,12 @@ from etcdmeta.replication import AsyncRouter, Destination, ShardRead
 from etcdmeta.replication.sends import DEFAULT_SENDS_PER_NODE, SendMonitor
 from etcdmeta.replication.write import Write
 from etcdmeta.store.async_store import AsyncMetaStore
-from etcdmeta.threads import run_in_thread
 
 _SENDS_PER_SHARD = DEFAULT_SENDS_PER_NODE
 _SENDS_PER_NODE = 4 * _SENDS_PER_SHARD
 """Each needs a connection. A shard that hangs, or one that is flooded, leaves most of them to the others."""
 _SHORTEST_TIMEOUT = 1e-6
 """`Write` takes only a positive one."""
-_STAMPING: ContextVar[Stamping] = ContextVar("stamping")
-"""That of the try which has started the current send."""
 
 _Failure = tuple[Sequence[RoutedRows], EtcdMetaError]
 
@@ -54,10 +50,25 @@ class WriteOptions(NamedTuple):
         return self._replace(timeout=max(deadline - clock.monotonic(), _SHORTEST_TIMEOUT))
 
 
+class _DeletedBefore(PointsRefused):
+    """Tombstones cover rows whose versions are too low anyway. The next try has greater ones."""
+
+
+class _Try(NamedTuple):
+    """One try of a batch. ``stamps``: by the id of the shard, for those that have got automatic versions."""
+
+    versions: WriteVersions
+    stamps: dict[int, ShardStamp]
+
+
+_TRY: ContextVar[_Try] = ContextVar("try")
+"""The one that has started the current send."""
+
+
 class BatchRouter(AsyncRouter[RoutedRows]):
     """Sends batches to their owners, with a limit of sends for each shard. It leaves refusals to the intake.
 
-    ``now``: the clock for versions. ``waiting_for`` gets the id of an owner, and is entered for each send.
+    ``waiting_for`` gets the id of an owner, and is entered for each send.
     """
 
     def __init__(
@@ -66,7 +77,6 @@ class BatchRouter(AsyncRouter[RoutedRows]):
         peers: Peers,
         local_node: int,
         send_timeout: float,
-        now: Callable[[], int],
         waiting_for: Callable[[int], AbstractContextManager[None]],
     ) -> None:
         super().__init__(
@@ -74,7 +84,7 @@ class BatchRouter(AsyncRouter[RoutedRows]):
         )
         self._peers = peers
         self._waiting_for = waiting_for
-        self._clocks = ShardClocks(now)
+        self._times = ShardTimes()
         self._search = VersionSearch(store.sync, peers.versions, send_timeout)
         self._monitor = SendMonitor(send_timeout, refuses_writes=False)
         self._slots_of_shards = WeakValueDictionary[tuple[int, int], asyncio.Semaphore]()
@@ -89,21 +99,25 @@ class BatchRouter(AsyncRouter[RoutedRows]):
         """Like `shards_between`, for groups of this snapshot."""
         return self._shard_finder.find_in_groups(snapshot, groups, series, consistent)
 
+    def begin_versions(self, reservation: Reservation) -> WriteVersions:
+        """Returns what all batches of one write share."""
+        return WriteVersions(reservation, self._times)
+
     async def write_parts(
         self,
         parts: list[RoutedRows],
         options: WriteOptions,
+        versions: WriteVersions,
         *,
         split: Callable[[Timeline, list[RoutedRows]], list[RoutedRows]] = split_parts,
         is_patient: bool = True,
     ) -> None:
-        """Like `write`, for rows of one `Piece`. For ``is_patient``, see `Write`.
+        """Like `write`. For ``is_patient``, see `Write`.
 
         Rows whose automatic versions turn out to be too low go to all their owners again, with greater ones.
         """
         deadline, total = clock.monotonic() + options.timeout, len(parts)
         failures: list[_Failure] = []
-        stamping = Stamping(self._clocks)
         while parts:
             write = Write(
                 self._store.sync,
@@ -117,61 +131,72 @@ class BatchRouter(AsyncRouter[RoutedRows]):
                 split=split,
                 is_patient=is_patient,
             )
-            parts = await self._try(write, stamping, failures)
-            options, stamping = options.until(deadline), stamping.follow()
+            parts = await self._try(write, _Try(versions, {}), failures)
+            options = options.until(deadline)
         if failures:
             raise NotAcknowledged.from_failures(failures, total) from failures[0][1]
 
-    async def _try(self, write: Write[RoutedRows], stamping: Stamping, failures: list[_Failure]) -> list[RoutedRows]:
+    async def _try(self, write: Write[RoutedRows], this_try: _Try, failures: list[_Failure]) -> list[RoutedRows]:
         """Adds to the ``failures``, and returns the parts that need greater versions."""
         too_low: list[RoutedRows] = []
 
         async def judge(route: Route, parts: list[RoutedRows]) -> None:
             try:
-                if await self._are_too_low(route, parts, stamping):
+                if await self._are_too_low(route, parts, this_try):
                     too_low.extend(parts)
             except EtcdMetaError as error:
                 failures.append((parts, error))
 
-        _STAMPING.set(stamping)
+        _TRY.set(this_try)
         try:
             await self._run_rounds(write)
         except NotAcknowledged as error:
             for parts, cause in error.failures:
-                if isinstance(cause, RowsDeleted) and await run_in_thread(_could_pass, parts, cause):
+                if isinstance(cause, _DeletedBefore):
                     too_low.extend(parts)
                 else:
                     failures.append((parts, cause))
         await run_all(judge(route, parts) for route, parts in write.list_stored())
         return too_low
 
-    async def _are_too_low(self, route: Route, parts: list[RoutedRows], stamping: Stamping) -> bool:
+    async def _are_too_low(self, route: Route, parts: list[RoutedRows], this_try: _Try) -> bool:
         """Whether an earlier write may have greater versions than these stored rows. The next try is above those."""
-        shard_id = route.shard.id
         if not any(part.has_automatic for part in parts):
             return False
-        stamp = stamping.shards[shard_id]
-        greatest = await self._search.find_in_truncated(route.group, parts)
-        if shard_id not in stamping.checked_before:
-            greatest = max(greatest, await self._search.find_in_shard(shard_id, stamp.answers))
-            stamping.checked.add(shard_id)
-        self._clocks.learn(shard_id, GreatestVersion(greatest))
-        return greatest >= stamp.first
+        shard_id, versions = route.shard.id, this_try.versions
+        stamped = this_try.stamps[shard_id]
+        if shard_id not in versions.found:
+            versions.found[shard_id] = await self._search.find_in_shard(shard_id, stamped.answers)
+        greatest = max(versions.found[shard_id], await self._search.find_in_truncated(route.group, parts))
+        if greatest < stamped.first:
+            return False
+        versions.raise_above(shard_id, greatest)
+        return True
 
     async def _send_parts(self, to: Destination, parts: list[RoutedRows]) -> None:
-        shard_id, on_progress = to.ticket.shard_id, partial(self.note_progress, to)
-        rows, stamped = _STAMPING.get().stamp_rows(shard_id, parts)
         with self._waiting_for(to.node_id):
-            if stamped is None:
-                await self._peers.write(to, rows, on_progress)
-                return
-            try:
-                answer = await self._peers.write(to, rows, on_progress, stamped.stamp)
-            except RowsDeleted as refusal:
-                self._clocks.learn(shard_id, await self._peers.versions.ask(to, TicketUse.WRITE))
-                refusal.next_version = self._clocks.stamp(shard_id, 1).greatest
+            if any(part.has_automatic for part in parts):
+                await self._send_stamped(to, parts)
+            else:
+                await self._peers.write(to, join_parts(parts), partial(self.note_progress, to))
+
+    async def _send_stamped(self, to: Destination, parts: list[RoutedRows]) -> None:
+        (versions, stamps), shard_id = _TRY.get(), to.ticket.shard_id
+        if (stamped := stamps.get(shard_id)) is None:
+            stamped = stamps[shard_id] = versions.stamp(shard_id)
+        rows = join_parts(parts, stamped.shift)
+        try:
+            answer = await self._peers.write(to, rows, partial(self.note_progress, to), stamped.stamp)
+        except RowsDeleted as refusal:
+            refusal.shift = stamped.shift
+            greatest = versions.found.get(shard_id)
+            if greatest is None:
+                greatest = (await self._peers.versions.ask(to, TicketUse.WRITE, stamped.stamp)).version
+            if greatest < stamped.first:
                 raise
-        self._clocks.learn(shard_id, answer)
+            versions.raise_above(shard_id, greatest)
+            raise _DeletedBefore(refusal.message) from refusal
+        self._times.learn(shard_id, answer)
         stamped.note_answer(to.node_id, answer)
 
     @asynccontextmanager
@@ -181,8 +206,3 @@ class BatchRouter(AsyncRouter[RoutedRows]):
         )
         async with of_shard, super()._take_slot(to):
             yield
-
-
-def _could_pass(parts: Sequence[RoutedRows], refusal: RowsDeleted) -> bool:
-    """Whether no tombstone would cover any of the rows with new automatic versions."""
-    return all(part.has_automatic and not refusal.find_covered(part.rows).true_count for part in parts)

@@ -19,6 +19,7 @@ from etcdmeta.dataplane.bisection import Bisection
 from etcdmeta.errors import EtcdMetaError, InvalidTime, NotAcknowledged, PointsRefused, ShardUnavailable
 from etcdmeta.model.timeline import Timeline
 from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
+from etcdmeta.node.asking.deleted_rows import explain_deletion, find_covered
 from etcdmeta.node.asking.outcome import Outcome
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
 from etcdmeta.node.asking.small_writes import JoinedRows
@@ -44,6 +45,7 @@ class JoinedBatch:
         self._rows = rows
         self._options = options
         self._router = router
+        self._versions = router.begin_versions(rows.reservation)
         self._threads = threads
         self._outcomes = [Outcome() for _ in rows.writes]
         self._open_rows = Counter[int]()
@@ -164,7 +166,7 @@ class JoinedBatch:
         """Returns why the rows are not stored, or None if nothing remains to be done for them."""
         options = self._options.until(deadline)
         try:
-            await self._router.write_parts([part], options, split=_keep_whole, is_patient=is_patient)
+            await self._router.write_parts([part], options, self._versions, split=_keep_whole, is_patient=is_patient)
         except _Divided as divided:
             await run_all(self._store(each, deadline) for each in divided.parts)
         except NotAcknowledged as error:
@@ -177,11 +179,11 @@ class JoinedBatch:
         return None
 
     async def _leave_out_deleted(self, part: RoutedRows, refusal: RowsDeleted) -> None:
-        covered = await self._threads.run(refusal.find_covered, part.rows)
+        covered = await self._threads.run(find_covered, part.rows, refusal)
         deleted = part.rows.filter(covered)
         if deleted:
             for rows in self._split_by_write(part.with_rows(deleted)).values():
-                self._fail(part.with_rows(rows), await self._threads.run(refusal.explain, rows))
+                self._fail(part.with_rows(rows), await self._threads.run(explain_deletion, rows, refusal))
         if others := part.rows.filter(pc.invert(covered)):
             await self._store(part.with_rows(others), self._latest_deadline)
 

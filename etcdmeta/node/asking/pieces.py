@@ -31,6 +31,8 @@ class Piece:
     def __init__(self, points: pa.RecordBatch, start: int) -> None:
         self.start = start
         self.end = start + len(points)
+        self.new_versions: pa.Array
+        """For each point, the version that it gets if it has none. Set this before the first batch."""
         self._points = points
         self._hashes = _hashes.map(points["series"].dictionary, pa.uint64())
         self._check_series()
@@ -54,14 +56,17 @@ class Piece:
         """The rows that no batch has taken, with `ROUTED_SCHEMA`."""
         points = self._points
         names, values, point_of_row = _flatten_fields(points)
+        given = points["version"]
+        versions = self.new_versions if given.null_count == len(given) else pc.coalesce(given, self.new_versions)
         columns = {
             "time": points["time"].take(point_of_row),
             "series": points["series"].take(point_of_row),
             "field": names.dictionary_encode(),
-            "version": points["version"].take(point_of_row),
+            "version": versions.take(point_of_row),
             "value": values,
             "checked": pa.repeat(TRUE, len(values)),
             "position": pc.add(point_of_row, int64(self.start)),
+            "automatic": given.take(point_of_row).is_null(),
         }
         rows = pa.record_batch(columns, ROUTED_SCHEMA)
         return deque([rows] if rows else [])
@@ -79,9 +84,12 @@ class Piece:
         # A check may look only at the dictionary, so that must not have the series of other writes.
         return drop_unused_names(pa.record_batch(columns))
 
+    def number_versions(self, first: int) -> None:
+        self.new_versions = pa.arange(first, first + len(self._points))
+
     def route(self, rows: pa.RecordBatch) -> RoutedRows:
         """For some of the piece's rows."""
-        return RoutedRows(rows, self._hashes, range(self.start, self.end))
+        return RoutedRows(rows, self._hashes)
 
     def take_batch(self, timeline: Timeline | None, budget: PageBudget) -> list[RoutedRows]:
         """Takes as many rows and shard groups as their owners can store within one timeout, split by their shards.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from operator import methodcaller
 
 import pyarrow as pa
@@ -11,34 +12,33 @@ import pyarrow.compute as pc
 
 from etcdmeta.model.snapshot import PolicyView
 from etcdmeta.model.timeline import Timeline
-from etcdmeta.node.data.batches import ROW_SCHEMA, time_range
+from etcdmeta.node.data.batches import ROW_SCHEMA, Batch, int64, join_batches, replace_column, time_range
 
-ROUTED_SCHEMA = ROW_SCHEMA.append(pa.field("position", pa.int64()))
-"""``position``: of the row's point in its write. The ``version`` is null if the point gets an automatic one."""
+ROUTED_SCHEMA = ROW_SCHEMA.append(pa.field("position", pa.int64())).append(pa.field("automatic", pa.bool_()))
+"""``position``: of the row's point in its write. ``automatic``: whether the node has chosen its version."""
 
 
 class RoutedRows:
     """At least one row with `ROUTED_SCHEMA`. ``hashes``: of each entry in the dictionary of its series.
 
-    ``positions``: those of their whole `Piece`. After `split_by_shard`, ``time`` and ``series_hash`` lead the
-    router to the shard of all the rows.
+    After `split_by_shard`, ``time`` and ``series_hash`` lead the router to the shard of all the rows.
     """
 
-    def __init__(
-        self, rows: pa.RecordBatch, hashes: pa.Array, positions: range, series_hash: int = 0, shard_count: int = 1
-    ) -> None:
+    def __init__(self, rows: pa.RecordBatch, hashes: pa.Array, series_hash: int = 0, shard_count: int = 1) -> None:
         self.rows = rows
         self.hashes = hashes
-        self.positions = positions
-        self.has_automatic = rows["version"].null_count > 0
         self.time, self.last_time = time_range(rows)
         self.series_hash = series_hash
         self._shard_count = shard_count
         """The hash of each row leaves the remainder ``series_hash`` when it is divided by this number."""
 
+    @cached_property
+    def has_automatic(self) -> bool:
+        return bool(self.rows["automatic"].true_count)
+
     def with_rows(self, rows: pa.RecordBatch) -> RoutedRows:
         """For a part of the rows."""
-        return RoutedRows(rows, self.hashes, self.positions, self.series_hash, self._shard_count)
+        return RoutedRows(rows, self.hashes, self.series_hash, self._shard_count)
 
     def split_by_group(self, timeline: Timeline, limit: int | None = None) -> Iterator[RoutedRows]:
         """One part for each range of `Timeline.find_end`. After ``limit`` parts, one more has all later rows."""
@@ -62,10 +62,10 @@ class RoutedRows:
         if group is None or group.shard_count == self._shard_count:
             yield self
             return
-        remainders = self.find_remainders(group.shard_count)
+        count = group.shard_count
+        remainders = self.find_remainders(count)
         for remainder in remainders.unique():
-            rows = self.rows.filter(pc.equal(remainders, remainder))
-            yield RoutedRows(rows, self.hashes, self.positions, remainder.as_py(), group.shard_count)
+            yield RoutedRows(self.rows.filter(pc.equal(remainders, remainder)), self.hashes, remainder.as_py(), count)
 
     def find_remainders(self, shard_count: int) -> pa.Array:
         """For each row, the index of its shard in a group with so many."""
@@ -78,3 +78,16 @@ def split_parts(timeline: Timeline, parts: Sequence[RoutedRows]) -> list[RoutedR
     """For the router. It does no work on the rows of a part that already fits one shard."""
     of_groups = [of_group for part in parts for of_group in part.split_by_group(timeline)]
     return [of_shard for of_group in of_groups for of_shard in of_group.split_by_shard(timeline.policy)]
+
+
+def join_parts(parts: Sequence[RoutedRows], shift: int = 0) -> Batch:
+    """For ``shift``, see `shift_versions`."""
+    return join_batches([shift_versions(part.rows, shift).select(ROW_SCHEMA.names) for part in parts])
+
+
+def shift_versions(rows: pa.RecordBatch, shift: int) -> pa.RecordBatch:
+    """Adds to the automatic versions of rows with `ROUTED_SCHEMA`."""
+    if not shift:
+        return rows
+    shifts = pc.if_else(rows["automatic"], int64(shift), int64(0))
+    return replace_column(rows, "version", pc.add(rows["version"], shifts))

@@ -18,6 +18,7 @@ from etcdmeta.node.asking.batch_router import WriteOptions
 from etcdmeta.node.asking.outcome import Outcome
 from etcdmeta.node.asking.pieces import Piece
 from etcdmeta.node.asking.routed_rows import RoutedRows, split_parts
+from etcdmeta.node.asking.versions import Reservation
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import PointSource, open_points
 from etcdmeta.node.data.rows import AnyPoint
@@ -40,7 +41,7 @@ class GivenTable:
 
 @dataclass(eq=False)
 class SmallWrite:
-    """One call of the node, with ``total`` points.
+    """One call of the node, with ``total`` points. It gets its ``reservation`` when it stops waiting.
 
     The ``outcome`` is None if the caller must write the points by itself.
     """
@@ -49,6 +50,7 @@ class SmallWrite:
     total: int
     options: WriteOptions
     outcome: asyncio.Future[Outcome | None] = field(default_factory=asyncio.Future)
+    reservation: Reservation = field(init=False)
 
     def leave_alone(self) -> None:
         if not self.outcome.done():  # Its caller may have left.
@@ -77,6 +79,12 @@ class JoinedRows(NamedTuple):
     piece: Piece
     parts: list[RoutedRows]
 
+    @property
+    def reservation(self) -> Reservation:
+        """The writes have got their versions at the same moment."""
+        first, last = self.writes[0].reservation, self.writes[-1].reservation
+        return first._replace(versions=range(first.versions.start, last.versions.stop))
+
 
 class Joined(NamedTuple):
     """The result of `join_writes`. Each write is in one of the two lists."""
@@ -96,7 +104,7 @@ def join_writes(writes: Sequence[SmallWrite], timeline: Timeline | None, budget:
     by_form: defaultdict[Hashable, list[SmallWrite]] = defaultdict(list)
     for write in writes:
         try:
-            by_form[write.load()].append(write)
+            by_form[write.load(), write.reservation.moment].append(write)
         except Exception:  # noqa: BLE001 - only this write may meet it, when it is alone
             joined.alone.append(write)
     for alike in by_form.values():
@@ -135,6 +143,8 @@ def _try_to_convert(writes: Sequence[SmallWrite], timeline: Timeline, budget: Pa
         piece = Piece(points, 0)
     except Exception:  # noqa: BLE001 - the write that causes it raises it again when it is alone
         return None
+    versions = (write.reservation.versions for write in writes)
+    piece.new_versions = pa.array(list(chain.from_iterable(versions)), pa.int64())
     starts = list(accumulate((write.total for write in writes[:-1]), initial=0))
     parts: list[RoutedRows] = []
     for page in _cut_between_writes(piece, starts, budget):

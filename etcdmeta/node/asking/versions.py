@@ -1,17 +1,30 @@
-"""`Versions`: the versions of the runs of a job."""
+"""The automatic versions that a node gives to points (schemas/README.md, "Versions")."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
-from etcdmeta.model.durations import SECOND
+from etcdmeta import clock
+from etcdmeta.model.durations import MILLISECOND, SECOND
+from etcdmeta.node.data.stamps import (
+    BOUND_LEAD,
+    LATEST_CLOCK,
+    MEMORY_SECONDS,
+    GreatestVersion,
+    Stamp,
+    find_origin,
+)
 
 MAX_LEAD = 10 * SECOND
 """More than the time can go back among clocks that agree. A larger step is the correction of a wrong clock."""
+_MIN_OFFSET = MILLISECOND
+"""Less may be an error of measurement, which must not change the order of two calls. A write takes longer anyway."""
 
 
 class Versions:
-    """They follow the time ``now``, and increase. Belongs to one thread."""
+    """They follow the time ``now``, and increase from point to point. Belongs to one thread."""
 
     def __init__(self, now: Callable[[], int]) -> None:
         self._now = now
@@ -19,8 +32,90 @@ class Versions:
 
     def reserve(self, count: int) -> int:
         """Returns the first of ``count`` consecutive versions."""
-        now = self._now()
-        # If the versions stayed ahead after a correction, no other node could overwrite what this one writes.
+        now = min(self._now(), LATEST_CLOCK)
+        # If the versions stayed ahead after a correction, they would take further shards with them.
         first = self._next if now < self._next <= now + MAX_LEAD else now
         self._next = first + count
         return first
+
+
+class Reservation(NamedTuple):
+    """The ``versions`` of a write by the node's clock, before any shard's offset. `Stamp` describes the rest."""
+
+    versions: range
+    origin: int
+    moment: int
+
+    @classmethod
+    def take(cls, versions: Versions, count: int) -> Reservation:
+        first = versions.reserve(count)
+        return cls(range(first, first + count), find_origin(first), clock.counter())
+
+
+class ShardTimes:
+    """The time of each shard that this node writes to, as far as its owners have told it.
+
+    It runs on with the monotonic clock. As a difference from the node's clock, it would repeat each jump of that.
+    """
+
+    def __init__(self) -> None:
+        self._origins: dict[int, int] = {}
+        self._used: set[int] = set()
+        self._next_sweep = 0.0
+
+    def learn(self, shard_id: int, answer: GreatestVersion) -> None:
+        """A greatest version may be a bound, so it shows only that the time is not much earlier."""
+        if (now := clock.monotonic()) >= self._next_sweep:
+            self._origins = {used: self._origins[used] for used in self._used}
+            self._used, self._next_sweep = set(), now + MEMORY_SECONDS
+        origin = find_origin(max(answer.time, answer.version - BOUND_LEAD))
+        self._origins[shard_id] = max(origin, self._origins.get(shard_id, origin))
+        self._used.add(shard_id)
+
+    def find_offset(self, shard_id: int, origin: int) -> int:
+        """Returns how far the shard is ahead of a clock with this origin, or 0."""
+        offset = self._origins.get(shard_id, origin) - origin
+        return offset if offset >= _MIN_OFFSET else 0
+
+
+@dataclass(slots=True)
+class ShardStamp:
+    """For one try in one shard: all owners get the reserved versions plus ``shift``, the least of which is ``first``.
+
+    ``answers``: by the id of the node.
+    """
+
+    shift: int
+    first: int
+    stamp: Stamp
+    answers: dict[int, GreatestVersion] = field(default_factory=dict)
+
+    def note_answer(self, node_id: int, answer: GreatestVersion) -> None:
+        """Keeps the first complete one. The answer to a repeated send may count later writes."""
+        if (earlier := self.answers.get(node_id)) is None or not earlier.is_complete:
+            self.answers[node_id] = answer
+
+
+class WriteVersions:
+    """The automatic versions of one write in each shard. They never sink, so its later points win.
+
+    ``found``: by the id of the shard, its greatest version at the beginning of the write. Any greater one is of a
+    concurrent write, so nothing is sent again for that.
+    """
+
+    def __init__(self, reservation: Reservation, times: ShardTimes) -> None:
+        self.found: dict[int, int] = {}
+        self._reservation = reservation
+        self._times = times
+        self._shifts: dict[int, int] = {}
+
+    def stamp(self, shard_id: int) -> ShardStamp:
+        versions, origin, moment = self._reservation
+        offset = self._times.find_offset(shard_id, origin)
+        shift = self._shifts[shard_id] = max(offset, self._shifts.get(shard_id, 0))
+        return ShardStamp(shift, versions.start + shift, Stamp(versions[-1] + shift, moment, origin + offset))
+
+    def raise_above(self, shard_id: int, version: int) -> None:
+        """For the next stamps."""
+        self._times.learn(shard_id, GreatestVersion(version))
+        self._shifts[shard_id] = max(version + 1 - self._reservation.versions.start, self._shifts.get(shard_id, 0))

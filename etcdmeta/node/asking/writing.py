@@ -1,4 +1,4 @@
-"""`PointWriter`: checks the points of a write, and passes them to the router in batches."""
+"""`PointWriter`: gives points their versions, and passes them to the router in batches."""
 
 from __future__ import annotations
 
@@ -18,12 +18,15 @@ from etcdmeta.errors import EtcdMetaError, NodeBusy, NotAcknowledged, PointsRefu
 from etcdmeta.model.timeline import Timeline
 from etcdmeta.node.asking import small_writes
 from etcdmeta.node.asking.batch_router import BatchRouter, WriteOptions
+from etcdmeta.node.asking.deleted_rows import explain_deletion, find_covered
 from etcdmeta.node.asking.join_queue import JoinQueue
 from etcdmeta.node.asking.joined_batch import JoinedBatch
 from etcdmeta.node.asking.outcome import Outcome
 from etcdmeta.node.asking.pieces import Piece, convert_pieces, read_pieces
+from etcdmeta.node.asking.reserving import Reserving
 from etcdmeta.node.asking.routed_rows import RoutedRows
 from etcdmeta.node.asking.small_writes import GivenTable, SmallWrite, join_writes
+from etcdmeta.node.asking.versions import Reservation, Versions, WriteVersions
 from etcdmeta.node.asking.write_check import WriteChecker
 from etcdmeta.node.data.pages import PageBudget
 from etcdmeta.node.data.points import PointSource, open_points
@@ -55,6 +58,8 @@ class _LoneWrite:
     is_admitted: bool = False
     is_tiny: bool = False
     outcome: Outcome = field(default_factory=Outcome)
+    versions: WriteVersions = field(init=False)
+    """In a stream, those of its latest piece."""
 
     async def read_piece(self, pieces: Iterator[Piece]) -> Piece | None:
         read: Callable[[], Piece | None] = partial(next, pieces, None)
@@ -73,6 +78,7 @@ class PointWriter:
         self,
         store: MetaStore,
         router: BatchRouter,
+        versions: Versions,
         admit: Callable[[Sender, float], AbstractContextManager[None]],
         choose_budget: Callable[[], PageBudget],
         on_acknowledged: Callable[[str, int], None],
@@ -82,6 +88,7 @@ class PointWriter:
         self._on_acknowledged = on_acknowledged
         self._store = store
         self._router = router
+        self._reserving = Reserving(versions)
         self._choose_budget = choose_budget
         self._admit = admit
         self._queue = JoinQueue(self._write_joined)
@@ -118,7 +125,8 @@ class PointWriter:
         if 0 < source.total <= small_writes.MAX_POINTS:
             await self._write_small(source, SmallWrite(given, source.total, options))
             return
-        outcome = await self._write_alone(source, _LoneWrite(options, self._threads))
+        reservation = self._reserving.reserve(options.database, source.total)
+        outcome = await self._write_alone(source, reservation, _LoneWrite(options, self._threads))
         if outcome.failures:
             raise outcome.make_error(source.total)
 
@@ -129,19 +137,24 @@ class PointWriter:
 
         async def write_alone() -> Outcome:
             lone = _LoneWrite(options, self._threads_of_small, is_admitted=True, is_tiny=source.is_tiny())
-            return await self._write_alone(source, lone)
+            self._reserving.reserve_until(write)
+            return await self._write_alone(source, write.reservation, lone)
 
         try:
             admission = self._admit(Sender(options.database, is_small=True), options.timeout * MAX_WAIT_SHARE)
         except NodeBusy as refusal:
             raise NotAcknowledged.from_failures([(range(write.total), refusal)], write.total) from refusal
-        with admission:
+        with admission, self._reserving.waiting(write):
             outcome = await self._queue.join(write, write_alone)
             self._count_acknowledged(options, outcome)
             if outcome.failures:
                 raise outcome.make_error(write.total)
 
     async def _write_joined(self, writes: Sequence[SmallWrite]) -> None:
+        # A write whose caller has left gets no versions.
+        if not (writes := [write for write in writes if not write.outcome.done()]):
+            return
+        self._reserving.reserve_until(writes[-1])
         options = max((write.options for write in writes), key=attrgetter("timeout"))
         threads = self._threads_of_small
         joined = await threads.run(join_writes, writes, self._find_timeline(options), self._choose_budget())
@@ -153,9 +166,11 @@ class PointWriter:
 
     # --- Writes that are alone
 
-    async def _write_alone(self, source: PointSource, write: _LoneWrite) -> Outcome:
+    async def _write_alone(self, source: PointSource, reservation: Reservation, write: _LoneWrite) -> Outcome:
+        write.versions = self._router.begin_versions(reservation)
         pieces = read_pieces(source) if self._checker is None else await self._check_whole(source, write)
         while piece := await write.read_piece(pieces):
+            piece.number_versions(reservation.versions.start + piece.start)
             await self._write_piece(piece, write)
             if write.outcome.stopped_by is not None or piece.end == source.total:
                 break
@@ -182,11 +197,14 @@ class PointWriter:
         return True
 
     async def _write_stream(self, source: PointSource, options: WriteOptions) -> None:
-        """Writes a stream as its points arrive. It may wait for long, so not in a batch thread."""
+        """Writes a stream, which gets versions as its points arrive. It may wait for long, so not in a batch thread."""
         write, pieces = _LoneWrite(options, self._threads), read_pieces(source)
         outcome = write.outcome
         try:
             while outcome.stopped_by is None and (piece := await run_in_thread(next, pieces, None)):
+                reservation = self._reserving.reserve(options.database, piece.end - piece.start)
+                write.versions = self._router.begin_versions(reservation)
+                piece.number_versions(reservation.versions.start)
                 if await self._passes_check(piece, write):
                     await self._write_piece(piece, write)
         except PointsRefused as refusal:
@@ -233,7 +251,7 @@ class PointWriter:
         try:
             max_wait = options.timeout * MAX_WAIT_SHARE
             with nullcontext() if write.is_admitted else self._admit(Sender(options.database), max_wait):
-                await self._router.write_parts(batch, options)
+                await self._router.write_parts(batch, options, write.versions)
         except NodeBusy as refusal:
             outcome.add_failure([part.rows for part in batch], refusal)
             return
@@ -252,12 +270,12 @@ class PointWriter:
     async def _refuse_deleted(
         self, piece: Piece, rows: pa.RecordBatch, refusal: RowsDeleted, write: _LoneWrite
     ) -> None:
-        """Fails only the covered rows. The others go into the next batch."""
-        covered = await write.threads.run(refusal.find_covered, rows)
+        """Fails only the covered rows. The others keep their versions, because new ones could undo a later write."""
+        covered = await write.threads.run(find_covered, rows, refusal)
         if others := rows.filter(pc.invert(covered)):
             piece.unsent.appendleft(others)
         if deleted := rows.filter(covered):
-            write.outcome.add_failure([deleted], await write.threads.run(refusal.explain, deleted))
+            write.outcome.add_failure([deleted], await write.threads.run(explain_deletion, deleted, refusal))
 
     def _find_timeline(self, options: WriteOptions) -> Timeline | None:
         try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from etcdmeta import clock
 from etcdmeta.model.durations import SECOND
 
 BOUND_LEAD: Final = 2 * SECOND
@@ -22,12 +23,13 @@ MEMORY_SECONDS: Final = 600.0
 class Stamp(NamedTuple):
     """Comes with rows or tombstones. None of their automatic versions is above ``greatest``.
 
-    A new write also has the moment of `clock.monotonic` at which it got its versions, and the shard's ``time`` then.
+    A new write also has the ``moment`` of `clock.counter` at which it got its versions, and the ``origin`` of its
+    sender's time for the shard.
     """
 
     greatest: int
-    moment: float | None = None
-    time: int = 0
+    moment: int | None = None
+    origin: int = 0
 
 
 class GreatestVersion(NamedTuple):
@@ -45,5 +47,11 @@ RULE_UNKNOWN: Final = GreatestVersion(0)
 """Stands for the answer of an owner that keeps no greatest versions. The clocks decide then."""
 
 
-def to_nanoseconds(moment: float) -> int:
-    return int(moment * SECOND)
+def find_origin(now: int) -> int:
+    """Returns what a clock that shows this time has shown when the monotonic clock was 0."""
+    return now - int(clock.monotonic() * SECOND)
+
+
+def find_time(origin: int) -> int:
+    """The inverse of `find_origin`."""
+    return origin + int(clock.monotonic() * SECOND)

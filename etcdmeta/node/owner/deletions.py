@@ -49,7 +49,7 @@ class GuardedDeletions:
     async def add_tombstones(self, ticket: Ticket, tombstones: Sequence[Tombstone], greatest: int = 0) -> None:
         """``greatest``: see `Stamp`."""
         async with self._gate.admit(ticket) as shard_id:
-            await self._shards.versions.take_over(shard_id, greatest)
+            await self._shards.versions.count(shard_id, greatest)
             await self._shards.deletions.add(shard_id, tombstones)
 
     async def list_tombstones(self, ticket: Ticket, use: TicketUse) -> list[Tombstone]:

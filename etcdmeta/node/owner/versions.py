@@ -23,12 +23,14 @@ class GuardedVersions:
             return None
         return self._answer(ticket, self._versions.find_at(ticket.shard_id, stamp.moment))
 
-    async def answer_question(self, ticket: Ticket, use: TicketUse) -> GreatestVersion:
-        """Raises the errors of `enter_gate`.
+    async def answer_question(self, ticket: Ticket, use: TicketUse, stamp: Stamp | None) -> GreatestVersion:
+        """With the ``stamp`` of a new write, it answers as for that. Raises the errors of `enter_gate`.
 
-        With the ticket of a write, the answer about a truncated group is final for the times that were cut off.
+        With only the ticket of a write, the answer about a truncated group is final for the times that were cut off.
         """
         async with enter_gate(self._gate, ticket, use) as shard_id:
+            if stamp is not None and (answer := self.answer_write(ticket, stamp)) is not None:
+                return answer
             answer = self._answer(ticket, self._versions.find(shard_id))
         if use is TicketUse.WRITE and self._gate.find_truncation(shard_id) is not None:
             await self._gate.keep_present_metadata()

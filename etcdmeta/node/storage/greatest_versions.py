@@ -17,7 +17,8 @@ from etcdmeta.dataplane.storage.hangs import Call
 from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.durable_files import sync_folder
 from etcdmeta.errors import ConfigurationInvalid
-from etcdmeta.node.data.stamps import BOUND_LEAD, MEMORY_SECONDS, Stamp, to_nanoseconds
+from etcdmeta.model.durations import SECOND
+from etcdmeta.node.data.stamps import BOUND_LEAD, MEMORY_SECONDS, Stamp, find_time
 from etcdmeta.replication.markers import MarkerFolder
 
 _FILE_NAME = re.compile(r"([0-9]+)\.([0-9]+)")
@@ -28,11 +29,11 @@ _MAX_RECENT_WRITES = 1000
 class _RecentWrites:
     """For each write that has raised the greatest version: the moment at which it has ended, and that version.
 
-    ``origin``: the shard's time at the moment 0.
+    ``origin``: of the shard's time.
     """
 
-    origin: int
-    moments: list[float] = field(default_factory=list)
+    origin: int | None = None
+    moments: list[int] = field(default_factory=list)
     versions: list[int] = field(default_factory=list)
 
 
@@ -49,7 +50,7 @@ class GreatestVersions:
         self._earlier: dict[int, int] = {}
         """Without those and the recent ones."""
         self._recent: dict[int, _RecentWrites] = {}
-        self._next_sweep = 0.0
+        self._next_sweep = 0
 
     # --- Answers
 
@@ -57,7 +58,7 @@ class GreatestVersions:
         """Returns 0 if the shard has no automatic version, or only those from before the rule."""
         return self._greatest.get(shard_id, 0)
 
-    def find_at(self, shard_id: int, moment: float) -> int:
+    def find_at(self, shard_id: int, moment: int) -> int:
         """Covers the writes that had ended at that moment. A later one cannot have been acknowledged by then."""
         earlier, recent = self._earlier.get(shard_id, 0), self._recent.get(shard_id)
         if recent is None or not (count := bisect_right(recent.moments, moment)):
@@ -67,7 +68,7 @@ class GreatestVersions:
     def find_time(self, shard_id: int) -> int:
         """Returns the present time of the coordinator that is furthest ahead. 0 if none has written lately."""
         recent = self._recent.get(shard_id)
-        return 0 if recent is None else recent.origin + to_nanoseconds(clock.monotonic())
+        return 0 if recent is None or recent.origin is None else find_time(recent.origin)
 
     # --- Counting
 
@@ -81,15 +82,12 @@ class GreatestVersions:
             self._note_end(shard_id, stamp)
 
     def _note_end(self, shard_id: int, stamp: Stamp) -> None:
-        if stamp.moment is None:  # Its rows may have been acknowledged long ago.
-            self._raise_earlier(shard_id, stamp.greatest)
-            return
-        now, origin = clock.monotonic(), stamp.time - to_nanoseconds(stamp.moment)
-        if now >= self._next_sweep:
+        if (now := clock.counter()) >= self._next_sweep:
             self._forget_idle_shards(now)
         if (recent := self._recent.get(shard_id)) is None:
-            recent = self._recent[shard_id] = _RecentWrites(origin)
-        recent.origin = max(recent.origin, origin)
+            recent = self._recent[shard_id] = _RecentWrites()
+        if stamp.moment is not None and (recent.origin is None or recent.origin < stamp.origin):
+            recent.origin = stamp.origin
         if not recent.versions or stamp.greatest > recent.versions[-1]:
             recent.moments.append(now)
             recent.versions.append(stamp.greatest)
@@ -97,20 +95,26 @@ class GreatestVersions:
             self._raise_earlier(shard_id, recent.versions[_MAX_RECENT_WRITES - 1])
             del recent.moments[:_MAX_RECENT_WRITES], recent.versions[:_MAX_RECENT_WRITES]
 
-    async def take_over(self, shard_id: int, version: int) -> None:
-        """Counts the version of a deletion, or the greatest one of another node. Raises `ShardUnavailable`."""
+    async def count(self, shard_id: int, version: int) -> None:
+        """Counts the version of a deletion, durably. Raises `ShardUnavailable`."""
         with self.counting(shard_id, Stamp(version)):
             if version > self._bounds.get(shard_id, 0):
                 save = partial(self.save_bound, shard_id, lead=0)
                 await self._calls.run(Call("fsync", shard_id, Purpose.WRITE), save)
 
+    async def take_over(self, shard_id: int, version: int) -> None:
+        """Like `count`, for the greatest version of another node. Its writes may have been acknowledged long ago."""
+        await self.count(shard_id, version)
+        self._raise_earlier(shard_id, version)
+
     def _raise_earlier(self, shard_id: int, version: int) -> None:
         self._earlier[shard_id] = max(version, self._earlier.get(shard_id, 0))
 
-    def _forget_idle_shards(self, now: float) -> None:
-        self._next_sweep = now + MEMORY_SECONDS
+    def _forget_idle_shards(self, now: int) -> None:
+        memory = int(MEMORY_SECONDS * SECOND)
+        self._next_sweep = now + memory
         for shard_id, recent in list(self._recent.items()):
-            if recent.moments[-1] < now - MEMORY_SECONDS:
+            if recent.moments[-1] < now - memory:
                 self._raise_earlier(shard_id, recent.versions[-1])
                 self._recent.pop(shard_id, None)
 

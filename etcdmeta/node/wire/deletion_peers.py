@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import pyarrow as pa
-
 from etcdmeta.dataplane.wire.client import (
     OnProgress,
     as_remote_errors,
@@ -15,8 +13,8 @@ from etcdmeta.dataplane.wire.client import (
     relay,
 )
 from etcdmeta.dataplane.wire.encoding import receive_page
-from etcdmeta.errors import ConcurrentDeletion, EtcdMetaError, PointsRefused, ShardUnavailable
-from etcdmeta.node.data.batches import Batch, int64, replace_column
+from etcdmeta.errors import PointsRefused, ShardUnavailable
+from etcdmeta.node.data.batches import Batch
 from etcdmeta.node.data.selection import Selection
 from etcdmeta.node.data.stamps import Stamp
 from etcdmeta.node.data.streams import Answering
@@ -35,28 +33,8 @@ class RowsDeleted(PointsRefused):
     """An owner has refused rows because its ``tombstones`` cover some. The sender must send the others again."""
 
     tombstones: TombstoneSet
-    next_version = 0
-    """The least automatic version that rows would get if they were sent again."""
-
-    def find_covered(self, rows: Batch) -> pa.BooleanArray:
-        """Says for each row whether it would be refused again. Automatic versions are null. This blocks."""
-        return self.tombstones.find_covered(self._fill_versions(rows))
-
-    def explain(self, covered: Batch) -> EtcdMetaError:
-        """Returns the error for the covered rows of one write. This blocks."""
-        refusal = self.tombstones.find_refusal(self._fill_versions(covered))
-        assert refusal is not None
-        if not covered["version"].null_count:
-            return refusal
-        # Clients discard points after `PointsRefused`, but these get other versions when they are written again.
-        remedy = (
-            "write them again; they are stored once the node's clock has passed that time; "
-            "if that is far ahead, see `etcdmeta health`"
-        )
-        return ConcurrentDeletion(refusal.message, value=refusal.value, rule=refusal.rule, remedy=remedy)
-
-    def _fill_versions(self, rows: Batch) -> Batch:
-        return replace_column(rows, "version", rows["version"].fill_null(int64(self.next_version)))
+    shift = 0
+    """What the sender had added to the automatic versions."""
 
 
 class DeletionPeers:

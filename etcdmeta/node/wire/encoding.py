@@ -16,12 +16,18 @@ from pydantic import Field, RootModel
 
 from etcdmeta import clock, errors
 from etcdmeta.model.bounded_json import BoundedModel
-from etcdmeta.model.durations import SECOND
 from etcdmeta.model.times import MAX_TIME
 from etcdmeta.node.data.digests import Comparison, RowDigest
 from etcdmeta.node.data.row_json import Int64, encode_json
 from etcdmeta.node.data.rows import RowKey
-from etcdmeta.node.data.stamps import MAX_VERSION, RULE_UNKNOWN, GreatestVersion, Stamp, to_nanoseconds
+from etcdmeta.node.data.stamps import (
+    MAX_VERSION,
+    RULE_UNKNOWN,
+    GreatestVersion,
+    Stamp,
+    find_origin,
+    find_time,
+)
 from etcdmeta.node.data.windows import DIGEST_BYTES, WindowDigests, Windows
 
 WRITE_PATH = "/shard/write"
@@ -67,8 +73,8 @@ MAX_FILES_REQUEST_BYTES = 32_000_000
 
 _MAX_DIGESTS = 256
 _MAX_ROWS_PER_DIGEST = 1024
-_SLOWEST_RATE = 0.9
-"""Of an owner's monotonic clock, compared with the sender's. An age that counted for too much would hide a write."""
+_SLOWEST_RATE = 0.999
+"""Of an owner's counter, compared with the sender's. An age that counted for too much would hide a write."""
 _NUMBER = "([0-9]{1,19})"
 _STAMP = re.compile(rf"{_NUMBER}(?:\.{_NUMBER}\.{_NUMBER})?")
 _GREATEST = re.compile(rf"{_NUMBER}\.{_NUMBER}\.([01])")
@@ -167,7 +173,7 @@ def encode_stamp(stamp: Stamp | None) -> str:
         return ""
     if stamp.moment is None:
         return f"&stamp={stamp.greatest}"
-    return f"&stamp={stamp.greatest}.{stamp.time}.{to_nanoseconds(clock.monotonic() - stamp.moment)}"
+    return f"&stamp={stamp.greatest}.{max(0, find_time(stamp.origin))}.{clock.counter() - stamp.moment}"
 
 
 def decode_stamp(query: Mapping[str, str]) -> Stamp | None:
@@ -184,7 +190,7 @@ def decode_stamp(query: Mapping[str, str]) -> Stamp | None:
         )
     if match[2] is None:
         return Stamp(int(match[1]))
-    return Stamp(int(match[1]), clock.monotonic() - _SLOWEST_RATE * int(match[3]) / SECOND, int(match[2]))
+    return Stamp(int(match[1]), clock.counter() - int(_SLOWEST_RATE * int(match[3])), find_origin(int(match[2])))
 
 
 def encode_greatest(answer: GreatestVersion) -> str:

@@ -86,8 +86,9 @@ class NodeServer(NodePort[GuardedShards]):
         return await receive_write(request, writes, lambda body: StampedRows(decode(body), stamp))
 
     async def _tell_greatest_version(self, request: web.Request) -> web.StreamResponse:
+        stamp = encoding.decode_stamp(request.query)
         shards = await self._wait_for_shards()
-        answer = await shards.versions.answer_question(get_ticket(request), _get_ticket_use(request))
+        answer = await shards.versions.answer_question(get_ticket(request), _get_ticket_use(request), stamp)
         headers = {encoding.GREATEST_HEADER: encoding.encode_greatest(answer)}
         return web.Response(status=HTTPStatus.NO_CONTENT, headers=headers)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from etcdmeta.dataplane.wire.client import as_remote_errors
-from etcdmeta.node.data.stamps import RULE_UNKNOWN, GreatestVersion
+from etcdmeta.node.data.stamps import RULE_UNKNOWN, GreatestVersion, Stamp
 from etcdmeta.node.owner.row_gate import TicketUse
 from etcdmeta.node.owner.versions import GuardedVersions
 from etcdmeta.node.wire import encoding
@@ -19,13 +19,14 @@ class VersionPeers:
         self._own = own
         self._client = client
 
-    async def ask(self, owner: Destination, use: TicketUse) -> GreatestVersion:
-        """Raises what `remote_error` returns."""
+    async def ask(self, owner: Destination, use: TicketUse, stamp: Stamp | None = None) -> GreatestVersion:
+        """See `GuardedVersions.answer_question`. Raises what `remote_error` returns."""
         if owner.node_id == self._node_id:
             with as_remote_errors():
-                return await self._own.answer_question(owner.ticket, use)
+                return await self._own.answer_question(owner.ticket, use, stamp)
+        query = f"&use={use}{encoding.encode_stamp(stamp)}"
         try:
-            async with self._client.request("GET", owner, encoding.GREATEST_PATH, query=f"&use={use}") as response:
+            async with self._client.request("GET", owner, encoding.GREATEST_PATH, query=query) as response:
                 return encoding.decode_greatest(owner.host, response.headers)
         except PathUnknown:
             return RULE_UNKNOWN

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from itertools import groupby
@@ -31,8 +31,7 @@ from etcdmeta.node.asking.deletion.pausing import PAUSED_DELETION
 from etcdmeta.node.asking.deletion.request import DeletionRequest
 from etcdmeta.node.asking.deletion.results import DeletionResult, NodeFiles, RemainingFiles, warn_of_refused_writes
 from etcdmeta.node.asking.deletion.survey import NodeFindings, Survey, require_able_nodes
-from etcdmeta.node.asking.versions import MAX_LEAD
-from etcdmeta.node.data.stamps import LATEST_CLOCK
+from etcdmeta.node.asking.versions import MAX_LEAD, Versions
 from etcdmeta.node.data.tombstones import Tombstone, make_tombstone
 from etcdmeta.node.owner.extent import Extent, join_series
 from etcdmeta.node.times import NodeTimes
@@ -65,7 +64,7 @@ class _Target(NamedTuple):
 
 
 class Deletion:
-    """One call of `DatabaseNode.delete`. It runs on the node's event loop. ``now``: the clock for versions."""
+    """One call of `DatabaseNode.delete`. It runs on the node's event loop."""
 
     _snapshot: Snapshot
     """From the beginning of the deletion. A shard that is created later has no point that was acknowledged before."""
@@ -74,13 +73,13 @@ class Deletion:
         self,
         store: AsyncMetaStore,
         peers: Peers,
-        now: Callable[[], int],
+        versions: Versions,
         times: NodeTimes,
         request: DeletionRequest,
     ) -> None:
         self._store = store
         self._peers = peers.deletions
-        self._now = now
+        self._versions = versions
         self._request = request
         self._actor = request.actor or ACTING_FOR.get()
         self._paused = PAUSED_DELETION.get()
@@ -116,7 +115,7 @@ class Deletion:
 
     async def _find_targets(self) -> DeletionResult:
         request, snapshot = self._request, self._snapshot
-        own_version = min(self._now(), LATEST_CLOCK)
+        own_version = self._versions.reserve(1)
         tombstone_for = cache(partial(make_tombstone, request.selection, request.start, request.end))
         tombstone_for(own_version)  # A selection that is too large is refused before any owner works on it.
         total = Extent()
@@ -139,7 +138,7 @@ class Deletion:
 
         Automatic versions get above it at once, unless the owners do not count it.
         """
-        request, now = self._request, self._now()
+        request, now = self._request, self._versions.reserve(1)
         ahead = [each for each in self._targets if each.tombstone.version > max(each.greatest, now + MAX_LEAD)]
         if not ahead:
             return result
