@@ -39,8 +39,6 @@ def describe_clocks(clocks: Sequence[ClockOffset]) -> list[str]:
     worst_first = sorted(clocks, key=lambda clock: -abs(clock.offset))
     names = list_some([f"n{clock.node_id}" for clock in worst_first])
     fact = f"the clocks of {names} differ by up to {format_seconds(abs(worst_first[0].offset) / SECOND)}"
-    if not all(clock.is_corrected for clock in clocks):
-        fact += ", so overwrites can be ignored"
     return [f"{fact}: synchronise them; `etcdmeta health -o json` lists them all"]
 
 
@@ -52,4 +50,4 @@ def describe_clock(clock: ClockOffset) -> str:
         return f"{fact}, so {name} uses the time of the other nodes: synchronise it"
     if clock.ahead_of:
         fact += f" of {list_some([f'n{node_id}' for node_id in clock.ahead_of])}"
-    return f"{fact}, so overwrites can be ignored: synchronise them"
+    return f"{fact}: synchronise them"
