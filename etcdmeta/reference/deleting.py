@@ -203,7 +203,7 @@ def _summarize(parts: Sequence[DeletionResult], *, dry_run: bool) -> StatementRe
     if refusing := [part for part in parts if part.refuses_writes_until is not None]:
         until = max(part.refuses_writes_until or 0 for part in refusing)
         tables.append(Series("refuses_writes", ["until"], [[format_time(until)]]))
-        warnings += dict.fromkeys(part.warning for part in refusing)
+    warnings += dict.fromkeys(part.warning for part in parts if part.warning)
     if not parts:
         warnings.append("no point can match: the range of time is empty, or AND joins two values of a tag; use OR")
     elif not values:

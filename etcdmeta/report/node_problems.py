@@ -134,8 +134,9 @@ class ReportedProblem:
 
     def _describe_step_for_versions(self) -> str:
         step = (
-            f"A clock was ahead under 0.7.0. Send overwrites again after {format_time_to_second(self.problem.until)}. Until then, "
-            "end each deletion at the present, as with WHERE time < now()."
+            "A clock was ahead under 0.7.0. Send overwrites again after "
+            f"{format_time_to_second(self.problem.until)}. Until then, end each deletion at the present, "
+            "as with WHERE time < now()."
         )
         names = (quote_name(name) for name in self.databases[:MAX_NAMED_IDS])
         commands = [f"`etcdmeta group truncate {quote_arguments(name, options='--at now')}`" for name in names]

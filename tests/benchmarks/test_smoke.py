@@ -42,7 +42,7 @@ RESULTS = {
     "importing": 1, "ingest_variants": 13, "small_writes_variants": 17, "many_files": 4, "overload": 23, "queries": 11,
     "fleet_queries": 8, "last_value": 3, "deletions": 33, "large_rows": 1, "old_shards": 4, "old_shards_duckdb": 4,
     "old_shards_rolling": 3, "old_shards_moves": 6, "old_shards_series": 2, "old_shards_deletions": 4,
-    "old_shards_late_hosts": 3, "old_shards_old_deletion": 2, "crashes": 16,
+    "old_shards_late_hosts": 3, "old_shards_old_deletion": 2, "crashes": 16, "versions": 10,
 }  # fmt: skip
 """Topic → number of its results, without those for VictoriaMetrics."""
 SHORT = ("cold_start", "snapshot", "routing", "planning", "node_selectors", "importing")

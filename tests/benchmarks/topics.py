@@ -43,6 +43,7 @@ from tests.benchmarks.old_shards import (
 )
 from tests.benchmarks.small_writes import cases as small_writes
 from tests.benchmarks.small_writes import fleet_pace, many_files
+from tests.benchmarks.versions import costs as versions
 
 Topic = Callable[[Scale], Iterator[Result]]
 
@@ -75,6 +76,7 @@ MAIN_RUN = _METADATA | _SHARD_SERVER | _REFERENCE_NODE
 TOPICS: dict[str, Topic] = MAIN_RUN | {
     "old_shards_week": week.run,
     "crashes": crashes.run,
+    "versions": versions.run,
     "snapshot": snapshot.run,
     "memory_gc": memory_gc.run,
     "custom_records": custom_records.run,

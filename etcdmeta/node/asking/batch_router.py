@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
 from contextvars import ContextVar
@@ -13,7 +14,8 @@ from weakref import WeakValueDictionary
 
 from etcdmeta import clock
 from etcdmeta.dataplane.asking.parallel import run_all
-from etcdmeta.errors import EtcdMetaError, NotAcknowledged, PointsRefused
+from etcdmeta.errors import EtcdMetaError, NotAcknowledged, PointsRefused, ShardUnavailable
+from etcdmeta.model.backoff import backoff_delay
 from etcdmeta.model.entities import ShardGroup
 from etcdmeta.model.routing import Route
 from etcdmeta.model.snapshot import Snapshot
@@ -59,6 +61,7 @@ class _Try(NamedTuple):
 
     versions: WriteVersions
     stamps: dict[int, ShardStamp]
+    deadline: float
 
 
 _TRY: ContextVar[_Try] = ContextVar("try")
@@ -131,7 +134,7 @@ class BatchRouter(AsyncRouter[RoutedRows]):
                 split=split,
                 is_patient=is_patient,
             )
-            parts = await self._try(write, _Try(versions, {}), failures)
+            parts = await self._try(write, _Try(versions, {}, deadline), failures)
             options = options.until(deadline)
         if failures:
             raise NotAcknowledged.from_failures(failures, total) from failures[0][1]
@@ -163,15 +166,32 @@ class BatchRouter(AsyncRouter[RoutedRows]):
         """Whether an earlier write may have greater versions than these stored rows. The next try is above those."""
         if not any(part.has_automatic for part in parts):
             return False
-        shard_id, versions = route.shard.id, this_try.versions
-        stamped = this_try.stamps[shard_id]
+        shard_id, tries = route.shard.id, 0
+        while True:
+            try:
+                greatest = await self._find_greatest(route, parts, this_try)
+            except ShardUnavailable:
+                tries += 1
+                pause = backoff_delay(tries, random.random(), first=0.05, maximum=0.5)
+                # A last try without time would only find all nodes silent.
+                if clock.monotonic() + 2 * pause >= this_try.deadline:
+                    raise
+                await asyncio.sleep(pause)
+                continue
+            if greatest < this_try.stamps[shard_id].first:
+                return False
+            this_try.versions.raise_above(shard_id, greatest)
+            return True
+
+    async def _find_greatest(self, route: Route, parts: list[RoutedRows], this_try: _Try) -> int:
+        """Returns the version that the rows must exceed."""
+        (versions, stamps, deadline), shard_id, search = this_try, route.shard.id, self._search
         if shard_id not in versions.found:
-            versions.found[shard_id] = await self._search.find_in_shard(shard_id, stamped.answers)
-        greatest = max(versions.found[shard_id], await self._search.find_in_truncated(route.group, parts))
-        if greatest < stamped.first:
-            return False
-        versions.raise_above(shard_id, greatest)
-        return True
+            versions.found[shard_id] = await search.find_in_shard(shard_id, stamps[shard_id].answers, deadline)
+        truncated = search.list_truncated(route.group, parts)
+        of_truncated = await run_all(search.find_in_truncated(other, deadline) for other in truncated)
+        # An earlier route may have left these rows on an owner of a truncated shard, where they would hide later ones.
+        return max([versions.found[shard_id], *of_truncated, *map(versions.find_below, truncated)])
 
     async def _send_parts(self, to: Destination, parts: list[RoutedRows]) -> None:
         with self._waiting_for(to.node_id):
@@ -181,7 +201,7 @@ class BatchRouter(AsyncRouter[RoutedRows]):
                 await self._peers.write(to, join_parts(parts), partial(self.note_progress, to))
 
     async def _send_stamped(self, to: Destination, parts: list[RoutedRows]) -> None:
-        (versions, stamps), shard_id = _TRY.get(), to.ticket.shard_id
+        (versions, stamps, _), shard_id = _TRY.get(), to.ticket.shard_id
         if (stamped := stamps.get(shard_id)) is None:
             stamped = stamps[shard_id] = versions.stamp(shard_id)
         rows = join_parts(parts, stamped.shift)

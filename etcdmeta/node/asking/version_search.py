@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
+from etcdmeta import clock
 from etcdmeta.copies.transfer_calls import make_holder_destination
 from etcdmeta.dataplane.asking.parallel import run_all
 from etcdmeta.errors import EtcdMetaError, ShardUnavailable
@@ -24,71 +25,83 @@ from etcdmeta.store import MetaStore
 class VersionSearch:
     """Belongs to the node's event loop. Its methods raise `ShardUnavailable`, and the errors of the store.
 
-    ``timeout``: the seconds that a node has for its answer.
+    ``timeout``: the seconds that a node has for its answer, but only until the ``deadline`` of the write.
     """
 
     def __init__(self, store: MetaStore, peers: VersionPeers, timeout: float) -> None:
         self._store = store
         self._peers = peers
         self._timeout = timeout
-        self._of_truncated: dict[tuple[int, int], int] = {}
-        """By the epoch and the id of the shard. These are final."""
+        self._of_truncated: dict[int, tuple[object, int]] = {}
+        """By the id of the shard: the truncation for which its greatest version is final, and that version."""
 
-    async def find_in_shard(self, shard_id: int, answers: Mapping[int, GreatestVersion]) -> int:
+    async def find_in_shard(self, shard_id: int, answers: Mapping[int, GreatestVersion], deadline: float) -> int:
         """Returns the greatest of the answers, by node id. If none is complete, it asks whom a pull would ask."""
-        found = list(answers.values())
-        if not any(answer.is_complete for answer in found):
-            snapshot = self._store.latest()
-            others = sorted(_list_possible_sources(snapshot, shard_id) - answers.keys())
-            destinations = (make_holder_destination(snapshot, shard_id, node_id) for node_id in others)
-            try:
-                found += await run_all(self._ask(destination, TicketUse.EXPORT) for destination in destinations)
-            except EtcdMetaError as error:
-                raise _refuse(shard_id, f"all its serving copies are in doubt, and {error.message}") from error
-        return max((answer.version for answer in found), default=0)
-
-    async def find_in_truncated(self, group: ShardGroup, parts: Sequence[RoutedRows]) -> int:
-        """Returns the greatest version of the other groups' shards that may have keys of these rows, or 0."""
+        if any(answer.is_complete for answer in answers.values()):
+            return max(answer.version for answer in answers.values())
         snapshot = self._store.latest()
-        if not (shards := dict(_list_truncated_shards(snapshot, group, parts))):
+        node_ids = sorted(_list_possible_sources(snapshot, shard_id) - answers.keys())
+        sources = [make_holder_destination(snapshot, shard_id, node_id) for node_id in node_ids]
+        further, problems = await self._ask_all(sources, TicketUse.EXPORT, deadline)
+        if problems:
+            raise _refuse(shard_id, f"all its serving copies are in doubt, and {problems[0]}")
+        return max((answer.version for answer in (*answers.values(), *further.values())), default=0)
+
+    def list_truncated(self, own: ShardGroup, parts: Sequence[RoutedRows]) -> set[int]:
+        """Returns the ids of the shards of other groups that may have keys of these rows."""
+        snapshot, shard_ids = self._store.latest(), set[int]()
+        for group in snapshot.policy_of(own).truncated_groups() if snapshot.find_group(own.id) else ():
+            for part in parts:
+                if group.id != own.id and group.effective_end <= part.last_time and part.time < group.end:
+                    indexes = part.find_remainders(group.shard_count).unique().to_pylist()
+                    shard_ids.update(group.shard_for(index).id for index in indexes)
+        return shard_ids
+
+    async def find_in_truncated(self, shard_id: int, deadline: float) -> int:
+        """Returns the greatest version that the shard can ever have for the times that were cut off."""
+        snapshot = self._store.latest()
+        found = find_live_shard(snapshot, shard_id)
+        if found is None or _is_dropped(found[1]):
             return 0
-        return max(await run_all(self._find_final(snapshot, other, shard_id) for shard_id, other in shards.items()))
-
-    async def _find_final(self, snapshot: Snapshot, group: ShardGroup, shard_id: int) -> int:
-        key = snapshot.position.epoch, shard_id
-        if key not in self._of_truncated:
-            answers = await self._ask_until_complete(snapshot, group, snapshot.shard(shard_id))
-            self._of_truncated[key] = await self.find_in_shard(shard_id, answers)
-        return self._of_truncated[key]
-
-    async def _ask_until_complete(
-        self, snapshot: Snapshot, group: ShardGroup, shard: Shard
-    ) -> dict[int, GreatestVersion]:
-        """Returns the answers of serving owners, of which there is at least one."""
-        answers: dict[int, GreatestVersion] = {}
-        problem = "no node serves it"
-        for owner in dict.fromkeys((*list_sources(snapshot, shard), *shard.serving_owners())):
-            revision = find_count_revision(snapshot, owner.node_id)
-            destination = make_destination(snapshot, group, shard, owner.node_id, revision)
-            try:
-                answer = answers[owner.node_id] = await self._ask(destination, TicketUse.WRITE)
-            except EtcdMetaError as error:
-                problem = error.message
-            else:
-                if answer.is_complete:
-                    break
+        group, shard = found
+        truncation = snapshot.position.epoch, group.truncated_at  # A group can be truncated again, at an earlier time.
+        if (known := self._of_truncated.get(shard_id)) is not None and known[0] == truncation:
+            return known[1]
+        owners = [
+            make_destination(snapshot, group, shard, owner.node_id, find_count_revision(snapshot, owner.node_id))
+            for owner in list_sources(snapshot, shard) or shard.serving_owners()
+        ]
+        answers, problems = await self._ask_all(owners, TicketUse.WRITE, deadline)
         if not answers:
-            raise _refuse(shard.id, f"it took these series until its group was truncated, and {problem}")
-        return answers
+            problem = problems[0] if problems else "no node serves it"
+            raise _refuse(shard_id, f"it took these series until its group was truncated, and {problem}")
+        greatest = await self.find_in_shard(shard_id, answers, deadline)
+        self._of_truncated[shard_id] = truncation, greatest
+        return greatest
 
-    async def _ask(self, node: Destination, use: TicketUse) -> GreatestVersion:
-        try:
-            async with asyncio.timeout(self._timeout):
-                return await self._peers.ask(node, use)
-        except EtcdMetaError as error:
-            raise ShardUnavailable(f"node {node.node_id} does not tell it: {error.message}") from error
-        except TimeoutError:
-            raise ShardUnavailable(f"node {node.node_id} is silent") from None
+    async def _ask_all(
+        self, nodes: Sequence[Destination], use: TicketUse, deadline: float
+    ) -> tuple[dict[int, GreatestVersion], list[str]]:
+        """Returns the answers by node id, and why the others are missing."""
+        answers: dict[int, GreatestVersion] = {}
+        problems: list[str] = []
+
+        async def ask(node: Destination) -> None:
+            try:
+                async with asyncio.timeout(min(self._timeout, deadline - clock.monotonic())):
+                    answers[node.node_id] = await self._peers.ask(node, use)
+            except EtcdMetaError as error:
+                problems.append(f"node {node.node_id} does not tell it: {error.message}")
+            except TimeoutError:
+                problems.append(f"node {node.node_id} is silent")
+
+        await run_all(map(ask, nodes))
+        return answers, sorted(problems)
+
+
+def _is_dropped(shard: Shard) -> bool:
+    """Whether ``DROP SHARD`` has given up its points, and it has got no owner since."""
+    return bool(shard.drop_attempt) and shard.drop_attempt == shard.last_attempt and not shard.owners
 
 
 def _list_possible_sources(snapshot: Snapshot, shard_id: int) -> set[int]:
@@ -104,19 +117,6 @@ def _list_possible_sources(snapshot: Snapshot, shard_id: int) -> set[int]:
                 raise _refuse(shard_id, f"etcd was restored, and the shard waits for {name_nodes(doubt.absent)}")
             node_ids.update(doubt.sources)
     return node_ids
-
-
-def _list_truncated_shards(
-    snapshot: Snapshot, own: ShardGroup, parts: Sequence[RoutedRows]
-) -> Iterator[tuple[int, ShardGroup]]:
-    """Yields the id of each shard, with its group."""
-    if snapshot.find_group(own.id) is None:
-        return
-    for group in snapshot.policy_of(own).truncated_groups():
-        for part in parts:
-            if group.id != own.id and group.effective_end <= part.last_time and part.time < group.end:
-                for remainder in part.find_remainders(group.shard_count).unique().to_pylist():
-                    yield group.shard_for(remainder).id, group
 
 
 def _refuse(shard_id: int, why: str) -> ShardUnavailable:

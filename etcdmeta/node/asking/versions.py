@@ -115,6 +115,10 @@ class WriteVersions:
         shift = self._shifts[shard_id] = max(offset, self._shifts.get(shard_id, 0))
         return ShardStamp(shift, versions.start + shift, Stamp(versions[-1] + shift, moment, origin + offset))
 
+    def find_below(self, shard_id: int) -> int:
+        """Returns the version just below those that the write has in a shard, or would have without a shift."""
+        return self._reservation.versions.start + self._shifts.get(shard_id, 0) - 1
+
     def raise_above(self, shard_id: int, version: int) -> None:
         """For the next stamps."""
         self._times.learn(shard_id, GreatestVersion(version))

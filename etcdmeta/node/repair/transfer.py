@@ -171,6 +171,7 @@ class RowTransfer(ShardTransfer):
         with blaming_source(unless=TombstonesFirst):
             tombstones, awaited = await self._peers.deletions.list_with_gaps(source, TicketUse.EXPORT)
         if tombstones:
+            await self._copy_greatest_version(job)  # A write that they refuse must learn how to get above them.
             await self._shards.deletions.add(job.shard.id, tombstones)
         if tombstones or reports.file_bytes:  # A file may have rows that only this node knows to be deleted.
             async for _ in self._shards.deletions.await_erasure(job.shard.id):

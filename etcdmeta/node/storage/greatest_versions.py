@@ -46,9 +46,9 @@ class GreatestVersions:
         self._calls = calls
         self._bounds: dict[int, int] = {}
         self._greatest: dict[int, int] = {}
-        """With the writes that are running."""
+        """By shard id, like the others. It includes the writes that are running."""
         self._earlier: dict[int, int] = {}
-        """Without those and the recent ones."""
+        """The version that counts at any moment: a loaded bound, that of another node, or that of forgotten writes."""
         self._recent: dict[int, _RecentWrites] = {}
         self._next_sweep = 0
 

@@ -41,7 +41,8 @@ class DeletionResult:
 
     ``refuses_writes_until`` is None, unless selected points have versions of their own, or from 0.7.0, that are ahead
     of the clock. The deletion then also refuses new writes of the selected series and times, until this time in
-    nanoseconds since 1970. ``warning`` says that in a sentence, with the way around it.
+    nanoseconds since 1970. ``warning`` says that in a sentence, with the way around it. It also says if only
+    writes with their own versions are refused, because automatic versions of the selected points are ahead.
     """
 
     series: int
@@ -50,6 +51,15 @@ class DeletionResult:
     remaining: tuple[RemainingFiles, ...] = ()
     refuses_writes_until: int | None = None
     warning: str = ""
+
+
+def warn_of_refused_versions(until: int, *, is_dry_run: bool) -> str:
+    effect = "would refuse" if is_dry_run else "refuses"
+    return (
+        f"some selected points have versions that are ahead of the clock, so the deletion {effect} points of the "
+        f"selected series and times that bring their own versions, such as a job's, unless these are above {until} "
+        f"({format_time(until)}); other writes are stored"
+    )
 
 
 def warn_of_refused_writes(until: int, *, policies: Sequence[str], covers_future: bool, is_dry_run: bool) -> str:

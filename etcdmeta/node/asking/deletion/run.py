@@ -29,7 +29,13 @@ from etcdmeta.model.routing import Route
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.asking.deletion.pausing import PAUSED_DELETION
 from etcdmeta.node.asking.deletion.request import DeletionRequest
-from etcdmeta.node.asking.deletion.results import DeletionResult, NodeFiles, RemainingFiles, warn_of_refused_writes
+from etcdmeta.node.asking.deletion.results import (
+    DeletionResult,
+    NodeFiles,
+    RemainingFiles,
+    warn_of_refused_versions,
+    warn_of_refused_writes,
+)
 from etcdmeta.node.asking.deletion.survey import NodeFindings, Survey, require_able_nodes
 from etcdmeta.node.asking.versions import MAX_LEAD, Versions
 from etcdmeta.node.data.tombstones import Tombstone, make_tombstone
@@ -134,14 +140,14 @@ class Deletion:
         return self._add_warning(result)
 
     def _add_warning(self, result: DeletionResult) -> DeletionResult:
-        """A tombstone has the greatest version of the selected rows, and refuses all writes up to that.
-
-        Automatic versions get above it at once, unless the owners do not count it.
-        """
+        """A tombstone has the greatest version of the selected rows, and refuses all writes up to that."""
         request, now = self._request, self._versions.reserve(1)
-        ahead = [each for each in self._targets if each.tombstone.version > max(each.greatest, now + MAX_LEAD)]
-        if not ahead:
+        all_ahead = [target for target in self._targets if target.tombstone.version > now + MAX_LEAD]
+        if not all_ahead:
             return result
+        if not (ahead := [target for target in all_ahead if target.tombstone.version > target.greatest]):
+            until = max(target.tombstone.version for target in all_ahead)
+            return replace(result, warning=warn_of_refused_versions(until, is_dry_run=request.dry_run))
         until = max(target.tombstone.version for target in ahead)
         names = {format_policy(request.database, target.policy) for target in ahead}
         policies = sorted(names) if all_nodes_have_rows(self._snapshot) else []
