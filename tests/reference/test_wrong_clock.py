@@ -42,6 +42,10 @@ class Site:
         self.write(second, database, f"{series} v=1i {self.now}")
         assert f"{series} v=1i {self.now}\n" in request(f"{first.host}/read?db={database}")[1]
 
+    def end_lease(self, etcd_cluster, node):
+        """So that the test need not wait until that of a killed process expires."""
+        etcd_cluster.etcdctl("del", self.rig.store.keyspace.absolute(keys.liveness(node.id)).decode())
+
     def wait_for_clock_warnings(self, expected):
         def find_warnings():
             answer = self.rig.run("health -o json")
@@ -99,15 +103,13 @@ def test_a_clock_that_is_wrong_at_the_start_decides_nothing(site):
     try:
         wrong.start()
         database = site.create_database()
-        site.write(wrong, database, f"first v=2i {site.now}")
+        site.check_later_write_wins(database, "first", wrong, right)
         site.wait_for_clock_warnings(
             [f"the clock of n{wrong.id} is 24 h ahead, so n{wrong.id} uses the time of the other nodes: synchronise it"]
         )
-        # The node knows the time of the others only to within a round trip, which is at most a second.
-        written_by = time.monotonic()
-        wait_until(lambda: time.monotonic() > written_by + 1, lambda: "time stands still")
-        site.write(right, database, f"first v=1i {site.now}")
-        assert request(f"{right.host}/read?db={database}") == (200, f"first v=1i {site.now}\n")
+        site.write(wrong, database, "untimed v=1i")
+        text = request(f"{right.host}/read?db={database}")[1]
+        assert abs(int(text.partition("untimed v=1i ")[2]) - time.time_ns()) < HOUR
     finally:
         set_clock_error(wrong.folder, 0)
 
@@ -122,8 +124,7 @@ def test_a_wrong_clock_is_checked_before_the_node_serves_after_a_crash(site, etc
     try:
         wrong.start(wait=False)
         wait_until(lambda: "is not live yet" in wrong.output(), wrong.output)
-        # The test does not wait until the lease of the killed process expires.
-        etcd_cluster.etcdctl("del", site.rig.store.keyspace.absolute(keys.liveness(wrong.id)).decode())
+        site.end_lease(etcd_cluster, wrong)
         wrong.wait_until_ready()
         assert "differs from other nodes" in wrong.output().partition("ready: serving")[0]
     finally:
@@ -136,10 +137,23 @@ def test_two_nodes_warn_and_keep_writing(etcd_cluster, etcd_prefix, tmp_path):
         set_clock_error(wrong.folder, DAY)
         site.start(right, wrong)
         database = site.create_database()
-        site.write(wrong, database, f"valid v=1i {site.now}")
-        site.wait_for_clock_warnings(
-            [f"the clock of n{wrong.id} is 24 h ahead of n{right.id}, so overwrites can be ignored: synchronise them"]
-        )
+        site.check_later_write_wins(database, "during", wrong, right)
+        site.wait_for_clock_warnings([f"the clock of n{wrong.id} is 24 h ahead of n{right.id}: synchronise them"])
         set_clock_error(wrong.folder, 0)
         site.wait_for_clock_warnings([])
-        site.check_later_write_wins(database, "after", wrong, right)
+        site.check_later_write_wins(database, "during", wrong, right)
+
+
+def test_the_later_write_wins_after_a_lone_node_was_killed_and_its_clock_set_back(etcd_cluster, etcd_prefix, tmp_path):
+    with open_site(etcd_cluster, etcd_prefix, tmp_path, 1) as site:
+        (node,) = site.nodes
+        set_clock_error(node.folder, DAY)
+        site.start(node)
+        database = site.rig.create_database(1)
+        site.write(node, database, f"cpu v=2i {site.now}")
+        node.kill()
+        site.end_lease(etcd_cluster, node)
+        set_clock_error(node.folder, 0)
+        node.start()
+        site.write(node, database, f"cpu v=1i {site.now}")
+        assert request(f"{node.host}/read?db={database}") == (200, f"cpu v=1i {site.now}\n")
