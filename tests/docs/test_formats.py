@@ -64,7 +64,8 @@ def test_the_page_describes_the_files_of_a_node(folder):
 
 
 def check_names(folder, documented):
-    patterns = [re.sub(r"\b7\b", "1", name).replace("00000012-9f3a01bc", "*") for name in documented]
+    patterns = [re.sub(r"\b7\b", "1", name) for name in documented]
+    patterns = [re.sub("00000012-9f3a01bc|1767225602123456789", "*", pattern) for pattern in patterns]
     names = [str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()]
     assert len(names) > 4
     assert [name for name in names if not any(fnmatch(name, pattern) for pattern in patterns)] == []

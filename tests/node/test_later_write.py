@@ -152,7 +152,7 @@ def post_row(node, ticket, stamp, version):
 def post_new_write(node, ticket):
     """Its version is an hour ahead."""
     version = time.time_ns() + HOUR
-    return post_row(node, ticket, f"{version}.{version}.0", version)
+    return post_row(node, ticket, f"{version}.{version}.0.0", version)
 
 
 def list_bounds(node, shard):
@@ -382,6 +382,32 @@ def test_a_catch_up_brings_the_greatest_version(own_site):
 
 
 @pytest.mark.long
+def test_an_owner_that_has_copied_only_the_tombstones_lets_later_writes_pass(own_site, monkeypatch):
+    ahead, absent = own_site.start_nodes(2)
+    own_site.wait_until_able_to_delete()
+    shard = own_site.create_shard(replicas=2)
+    absent.stop(TIMEOUT)
+    write_ahead(ahead, shard.database, point("old"))
+    delete(ahead, shard.database)
+    has_tombstones, may_end, copy_rows = threading.Event(), threading.Event(), RowTransfer._copy_rows
+
+    async def wait_with_tombstones(*arguments, **options):
+        if options["has_tombstones"]:
+            has_tombstones.set()
+            await asyncio.to_thread(may_end.wait, TIMEOUT)
+        await copy_rows(*arguments, **options)
+
+    monkeypatch.setattr(RowTransfer, "_copy_rows", wait_with_tombstones)
+    returned = own_site.start_again(absent)
+    assert has_tombstones.wait(TIMEOUT)
+    try:
+        assert returned._serving.shards._shards.versions.find(shard.id) > time.time_ns() + HOUR // 2
+        check_overwrite(returned, shard.database)
+    finally:
+        may_end.set()
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("pushed", ["row", "tombstone"])
 def test_a_push_brings_the_greatest_version(site, pushed):
     shard = site.create_shard(replicas=2)
@@ -564,6 +590,43 @@ def test_a_write_wins_over_a_group_that_was_truncated_again_at_an_earlier_time(s
     site.update_caches()
     write(right, shard.database, point("later"))
     assert read(right, shard.database) == ["later", "after the first cut"]
+
+
+@pytest.mark.long
+def test_rows_that_an_old_route_has_left_on_one_owner_hide_no_later_write(site, monkeypatch):
+    shard = site.create_shard(replicas=2)
+    slow, quick = shard.owners
+    write_ahead(slow, shard.database, point("other", NOW))
+    writes, may_store = slow._serving.shards.writes, threading.Event()
+
+    async def store_late(*arguments, store=writes._write):
+        await asyncio.to_thread(may_store.wait, TIMEOUT)
+        await store(*arguments)
+
+    monkeypatch.setattr(writes, "_write", store_late)
+    # The successor's coordinator hears nothing from the owner that has the rows.
+    with refusing_questions(quick):
+        writing = site.background.submit(write, slow, shard.database, point("old"))
+        wait_until(lambda: NOW + 1 in quick.storage.times(shard.id))
+        site.truncate(shard)
+        site.update_caches()
+        may_store.set()
+        writing.result(TIMEOUT)
+        write(slow, shard.database, point("later"))
+    assert read(slow, shard.database) == read(quick, shard.database) == ["other", "later"]
+
+
+@pytest.mark.long
+def test_a_dropped_shard_of_a_truncated_group_blocks_no_write(own_site):
+    (node,) = own_site.start_nodes(1)
+    shard = own_site.create_shard(replicas=1, points=1)
+    own_site.truncate(shard)
+    own_site.store.query(f"DROP SHARD {shard.id}")
+    own_site.update_caches()
+    with patch("etcdmeta.node.asking.batch_router.backoff_delay", return_value=TIMEOUT):
+        write(node, shard.database, point("new"))
+    (successor,) = node.store.snapshot().policy(shard.database).group_at(NOW + 1).shards
+    assert node.storage.times(successor.id) == [NOW + 1]
 
 
 # --- The wire

@@ -1,6 +1,7 @@
 """The parts behind "the later write wins": what an owner counts, what a coordinator learns, and what both send."""
 
 import asyncio
+import itertools
 from types import SimpleNamespace
 from unittest.mock import Mock
 from urllib.parse import parse_qsl
@@ -9,7 +10,7 @@ import pytest
 
 from etcdmeta import clock, errors
 from etcdmeta.model.durations import HOUR, MILLISECOND, SECOND
-from etcdmeta.node.asking.versions import Reservation, ShardStamp, ShardTimes, Versions, WriteVersions
+from etcdmeta.node.asking.versions import ShardStamp, ShardTimes, Versions, WriteVersions
 from etcdmeta.node.data.stamps import (
     BOUND_LEAD,
     LATEST_CLOCK,
@@ -81,6 +82,27 @@ def test_an_answer_covers_exactly_the_writes_that_had_ended_at_a_moment(start, s
     assert [versions.find_at(SHARD, second * SECOND) for second in (7, 8)] == [30, 40]
 
 
+def test_an_answer_leaves_out_only_the_writes_of_the_askers_sequence(start):
+    versions = start()
+    for writes in itertools.product(itertools.product((10, 20, 30), (0, 1, 2)), repeat=3):
+        for version, sequence in writes:
+            with versions.counting(SHARD, Stamp(version, 0, 0, sequence)):
+                pass
+        for asker in (0, 1, 2):
+            expected = max((version for version, sequence in writes if not asker or sequence != asker), default=0)
+            assert versions.find_at(SHARD, clock.counter(), asker) == expected, (writes, asker)
+        versions.remove(SHARD)
+
+
+def test_the_leads_of_quick_restarts_do_not_add_up(start):
+    store(start(), NOW)
+    for _ in range(3):
+        versions = start()
+        with versions.counting(SHARD, Stamp(versions.find(SHARD) + 1, 0, find_origin(NOW))):
+            versions.save_bound(SHARD)
+    assert start().find(SHARD) == NOW + BOUND_LEAD + 3
+
+
 def test_a_write_that_fails_is_counted_because_some_rows_may_be_stored(start):
     versions = start()
     with pytest.raises(OSError, match="full"), versions.counting(SHARD, Stamp(5, 0)):
@@ -126,14 +148,14 @@ def test_one_sync_covers_the_writes_up_to_the_bound_and_a_restart_begins_there(s
     assert list_files(tmp_path) == [f"{SHARD}.{NOW + 2 * BOUND_LEAD + 1}"]
 
 
-def test_a_bound_whose_sync_has_failed_is_saved_again(start, syncs):
+def test_a_bound_whose_sync_has_failed_is_saved_again(start, syncs, tmp_path):
     versions = start()
     syncs.side_effect = [None, OSError("broken"), None]
     store(versions, NOW)
     with pytest.raises(OSError, match="broken"):
         store(versions, NOW + HOUR)
-    store(versions, NOW + HOUR)
-    assert syncs.call_count == 3
+    store(versions, NOW + HOUR + 1)
+    assert (syncs.call_count, len(list_files(tmp_path))) == (3, 1)
     assert start().find(SHARD) >= NOW + HOUR
 
 
@@ -156,6 +178,10 @@ def test_a_node_does_not_start_with_unreadable_bounds(start, tmp_path):
 # --- The coordinator
 
 
+def find_offset(times, shard_id, origin):
+    return times.find_origin(shard_id, origin) - origin
+
+
 @pytest.mark.parametrize(
     ("answers", "offset"),
     [
@@ -173,7 +199,7 @@ def test_the_offset_of_a_shard(answers, offset):
     times = ShardTimes()
     for answer in answers:
         times.learn(SHARD, answer)
-    assert [times.find_offset(shard_id, find_origin(NOW)) for shard_id in (SHARD, OTHER)] == [offset, 0]
+    assert [find_offset(times, shard_id, find_origin(NOW)) for shard_id in (SHARD, OTHER)] == [offset, 0]
 
 
 def test_the_time_of_a_shard_repeats_no_jump_of_the_clock_and_is_forgotten_when_idle(sleep):
@@ -181,15 +207,15 @@ def test_the_time_of_a_shard_repeats_no_jump_of_the_clock_and_is_forgotten_when_
     times.learn(SHARD, GreatestVersion(0, NOW + HOUR))
     sleep(2)
     for now in (NOW, NOW - HOUR, NOW + HOUR):
-        assert now + times.find_offset(SHARD, find_origin(now)) == NOW + HOUR + 2 * SECOND
+        assert now + find_offset(times, SHARD, find_origin(now)) == NOW + HOUR + 2 * SECOND
     for _ in range(2):
         sleep(MEMORY_SECONDS)
         times.learn(OTHER, RULE_UNKNOWN)
-    assert times.find_offset(SHARD, find_origin(NOW)) == 0
+    assert find_offset(times, SHARD, find_origin(NOW)) == 0
 
 
 def test_a_second_stamp_is_just_above_the_answer_and_only_in_its_shard():
-    versions = WriteVersions(Reservation.take(Versions(lambda: NOW), 10), ShardTimes())
+    versions = WriteVersions(Versions(lambda: NOW).reserve_for_write(10), ShardTimes())
 
     def stamp(shard_id):
         stamped = versions.stamp(shard_id)
@@ -200,6 +226,17 @@ def test_a_second_stamp_is_just_above_the_answer_and_only_in_its_shard():
         versions.raise_above(SHARD, answer)
         assert stamp(SHARD) == (NOW + HOUR + 1, NOW + HOUR + 10)
     assert stamp(OTHER) == (NOW, NOW + 9)
+
+
+def test_only_versions_that_are_in_the_order_of_their_calls_share_a_sequence():
+    clock_times = iter([NOW, NOW - SECOND, NOW - HOUR])
+    versions = Versions(lambda: next(clock_times))
+    writes = [WriteVersions(versions.reserve_for_write(1), ShardTimes()) for _ in range(3)]
+    first, after_small_step, after_correction = (write.stamp(SHARD).stamp for write in writes)
+    assert first.sequence == after_small_step.sequence != after_correction.sequence
+    assert after_correction.greatest < first.greatest < after_small_step.greatest
+    writes[0].raise_above(SHARD, NOW)
+    assert writes[0].stamp(SHARD).stamp.sequence == 0 < first.sequence
 
 
 def test_the_first_complete_answer_of_an_owner_counts():
@@ -240,13 +277,14 @@ def test_the_age_of_a_stamp_counts_for_a_little_less_because_counters_differ(sle
         "",
         "-1",
         "1.2",
-        "1.2.3.4",
-        "1.2.-3",
+        "1.2.3",
+        "1.2.3.4.5",
+        "1.2.-3.0",
         "1\n",
         "\N{ARABIC-INDIC DIGIT ONE}",
-        "1.2." + "9" * 5000,
+        "1.2.3." + "9" * 5000,
         f"{MAX_VERSION + 1}",
-        f"1.{MAX_VERSION + 1}.0",
+        f"1.{MAX_VERSION + 1}.0.0",
     ],
     ids=lambda text: text[:24],
 )

@@ -61,12 +61,12 @@ def accepted(monkeypatch):
     """Gets an item for each write that enters the queue of an owner, and another when it leaves."""
     events, original = SimpleQueue(), WriteQueue._store
 
-    async def store(queue, ticket, rows, *arguments):
-        events.put(("entered", rows["time"][0].as_py() - NOW))
+    async def store(queue, ticket, write, *arguments):
+        events.put(("entered", write.rows["time"][0].as_py() - NOW))
         try:
-            await original(queue, ticket, rows, *arguments)
+            await original(queue, ticket, write, *arguments)
         finally:
-            events.put(("left", rows["time"][0].as_py() - NOW))
+            events.put(("left", write.rows["time"][0].as_py() - NOW))
 
     def wait_for(*event):
         while events.get(timeout=TIMEOUT) != event:

@@ -33,7 +33,7 @@ class Reserving:
         """For a write that does not wait."""
         if waiting := self._waiting.get(database):
             self.reserve_until(next(reversed(waiting)))
-        return Reservation.take(self._versions, count)
+        return self._versions.reserve_for_write(count)
 
     def reserve_until(self, last: SmallWrite) -> None:
         """Sets the reservation of this write, and of all earlier ones, unless they have one."""
@@ -42,9 +42,10 @@ class Reserving:
             return
         writes = list(self._waiting[database])
         del writes[writes.index(last) + 1 :]
-        rest, origin, moment = Reservation.take(self._versions, sum(write.total for write in writes))
+        together = self._versions.reserve_for_write(sum(write.total for write in writes))
+        rest = together.versions
         for write in writes:
-            write.reservation, rest = Reservation(rest[: write.total], origin, moment), rest[write.total :]
+            write.reservation, rest = together._replace(versions=rest[: write.total]), rest[write.total :]
             self._remove(database, write)
 
     def _remove(self, database: str, write: SmallWrite) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -15,12 +16,27 @@ from etcdmeta.node.data.stamps import (
     GreatestVersion,
     Stamp,
     find_origin,
+    find_time,
 )
 
 MAX_LEAD = 10 * SECOND
 """More than the time can go back among clocks that agree. A larger step is the correction of a wrong clock."""
 _MIN_OFFSET = MILLISECOND
-"""Less may be an error of measurement, which must not change the order of two calls. A write takes longer anyway."""
+"""A write takes longer, so a smaller one would spare no stamp. It would only cost the write its sequence."""
+
+
+class Reservation(NamedTuple):
+    """The ``versions`` of a write by the node's clock, before any shard's offset. `Stamp` describes the rest.
+
+    ``versions_origin`` is that of a clock which has shown the first version, and errs upwards. ``clock_origin`` errs
+    downwards. So a pause of the thread never looks like an offset.
+    """
+
+    versions: range
+    versions_origin: int
+    clock_origin: int
+    moment: int
+    sequence: int
 
 
 class Versions:
@@ -29,27 +45,26 @@ class Versions:
     def __init__(self, now: Callable[[], int]) -> None:
         self._now = now
         self._next = 0
+        self._sequence = _draw_sequence()
 
     def reserve(self, count: int) -> int:
         """Returns the first of ``count`` consecutive versions."""
-        now = min(self._now(), LATEST_CLOCK)
+        return self.reserve_for_write(count).versions.start
+
+    def reserve_for_write(self, count: int) -> Reservation:
+        monotonic, now = find_time(0), min(self._now(), LATEST_CLOCK)
         # If the versions stayed ahead after a correction, they would take further shards with them.
-        first = self._next if now < self._next <= now + MAX_LEAD else now
+        if self._next > now + MAX_LEAD:
+            self._next, self._sequence = now, _draw_sequence()
+        first = max(now, self._next)
         self._next = first + count
-        return first
+        return Reservation(
+            range(first, self._next), first - monotonic, find_origin(now), clock.counter(), self._sequence
+        )
 
 
-class Reservation(NamedTuple):
-    """The ``versions`` of a write by the node's clock, before any shard's offset. `Stamp` describes the rest."""
-
-    versions: range
-    origin: int
-    moment: int
-
-    @classmethod
-    def take(cls, versions: Versions, count: int) -> Reservation:
-        first = versions.reserve(count)
-        return cls(range(first, first + count), find_origin(first), clock.counter())
+def _draw_sequence() -> int:
+    return secrets.randbits(62)
 
 
 class ShardTimes:
@@ -72,10 +87,10 @@ class ShardTimes:
         self._origins[shard_id] = max(origin, self._origins.get(shard_id, origin))
         self._used.add(shard_id)
 
-    def find_offset(self, shard_id: int, origin: int) -> int:
-        """Returns how far the shard is ahead of a clock with this origin, or 0."""
-        offset = self._origins.get(shard_id, origin) - origin
-        return offset if offset >= _MIN_OFFSET else 0
+    def find_origin(self, shard_id: int, own: int) -> int:
+        """Returns the origin of the shard's time, or ``own`` if the shard is not ahead of that."""
+        origin = self._origins.get(shard_id, own)
+        return origin if origin >= own + _MIN_OFFSET else own
 
 
 @dataclass(slots=True)
@@ -110,10 +125,12 @@ class WriteVersions:
         self._shifts: dict[int, int] = {}
 
     def stamp(self, shard_id: int) -> ShardStamp:
-        versions, origin, moment = self._reservation
-        offset = self._times.find_offset(shard_id, origin)
+        versions, versions_origin, clock_origin, moment, sequence = self._reservation
+        offset = self._times.find_origin(shard_id, versions_origin) - versions_origin
         shift = self._shifts[shard_id] = max(offset, self._shifts.get(shard_id, 0))
-        return ShardStamp(shift, versions.start + shift, Stamp(versions[-1] + shift, moment, origin + offset))
+        origin = self._times.find_origin(shard_id, clock_origin)
+        stamp = Stamp(versions[-1] + shift, moment, origin, sequence=0 if shift else sequence)
+        return ShardStamp(shift, versions.start + shift, stamp)
 
     def find_below(self, shard_id: int) -> int:
         """Returns the version just below those that the write has in a shard, or would have without a shift."""

@@ -8,9 +8,9 @@ from etcdmeta import clock
 from etcdmeta.model.durations import SECOND
 
 BOUND_LEAD: Final = 2 * SECOND
-"""An owner saves a bound this far ahead of a shard's greatest version, so that few writes wait for the disk.
+"""An owner saves a bound this far ahead of a shard's time, so that few writes wait for the disk.
 
-After a restart the bound takes the place of that version. A longer lead would keep new versions ahead of the clocks.
+After a restart the bound is the greatest version. A longer lead would keep new versions ahead of the clocks.
 """
 MAX_VERSION: Final = 9_200_000_000 * SECOND
 """Of automatic ones. It is in the year 2261, and leaves room within 64 bits."""
@@ -24,12 +24,14 @@ class Stamp(NamedTuple):
     """Comes with rows or tombstones. None of their automatic versions is above ``greatest``.
 
     A new write also has the ``moment`` of `clock.counter` at which it got its versions, and the ``origin`` of its
-    sender's time for the shard.
+    sender's time for the shard. Writes with the same ``sequence``, unless that is 0, have versions in the order of
+    their calls, so they need not be compared with each other.
     """
 
     greatest: int
     moment: int | None = None
     origin: int = 0
+    sequence: int = 0
 
 
 class GreatestVersion(NamedTuple):

@@ -21,7 +21,7 @@ class GuardedVersions:
         """Leaves out the writes that have ended since this one got its versions. None unless it is a new write."""
         if stamp.moment is None:
             return None
-        return self._answer(ticket, self._versions.find_at(ticket.shard_id, stamp.moment))
+        return self._answer(ticket, self._versions.find_at(ticket.shard_id, stamp.moment, stamp.sequence))
 
     async def answer_question(self, ticket: Ticket, use: TicketUse, stamp: Stamp | None) -> GreatestVersion:
         """With the ``stamp`` of a new write, it answers as for that. Raises the errors of `enter_gate`.

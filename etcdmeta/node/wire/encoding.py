@@ -76,7 +76,7 @@ _MAX_ROWS_PER_DIGEST = 1024
 _SLOWEST_RATE = 0.999
 """Of an owner's counter, compared with the sender's. An age that counted for too much would hide a write."""
 _NUMBER = "([0-9]{1,19})"
-_STAMP = re.compile(rf"{_NUMBER}(?:\.{_NUMBER}\.{_NUMBER})?")
+_STAMP = re.compile(rf"{_NUMBER}(?:\.{_NUMBER}\.{_NUMBER}\.{_NUMBER})?")
 _GREATEST = re.compile(rf"{_NUMBER}\.{_NUMBER}\.([01])")
 
 
@@ -173,7 +173,8 @@ def encode_stamp(stamp: Stamp | None) -> str:
         return ""
     if stamp.moment is None:
         return f"&stamp={stamp.greatest}"
-    return f"&stamp={stamp.greatest}.{max(0, find_time(stamp.origin))}.{clock.counter() - stamp.moment}"
+    time, age = max(0, find_time(stamp.origin)), clock.counter() - stamp.moment
+    return f"&stamp={stamp.greatest}.{time}.{age}.{stamp.sequence}"
 
 
 def decode_stamp(query: Mapping[str, str]) -> Stamp | None:
@@ -183,14 +184,15 @@ def decode_stamp(query: Mapping[str, str]) -> Stamp | None:
     match = _STAMP.fullmatch(text)
     if match is None or max(int(match[1]), int(match[2] or 0)) > MAX_VERSION:
         raise errors.InvalidInput(
-            f"invalid stamp {text[:70]!r}",
-            value=text[:70],
-            rule=f"it is one decimal number up to {MAX_VERSION}, or three with dots between them",
+            f"invalid stamp {text[:90]!r}",
+            value=text[:90],
+            rule=f"it is one decimal number up to {MAX_VERSION}, or four with dots between them",
             remedy="see `etcdmeta help wire`",
         )
     if match[2] is None:
         return Stamp(int(match[1]))
-    return Stamp(int(match[1]), clock.counter() - int(_SLOWEST_RATE * int(match[3])), find_origin(int(match[2])))
+    greatest, time, age, sequence = map(int, match.groups())
+    return Stamp(greatest, clock.counter() - int(_SLOWEST_RATE * age), find_origin(time), sequence)
 
 
 def encode_greatest(answer: GreatestVersion) -> str:
