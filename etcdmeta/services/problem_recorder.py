@@ -20,6 +20,7 @@ from etcdmeta.commands.problem import (
     RecordProblem,
     find_recorded_problem,
 )
+from etcdmeta.errors import OperationIdInvalid
 from etcdmeta.model.cluster_size import ClusterSize
 from etcdmeta.model.durations import SECOND
 from etcdmeta.model.entities import FLAPPING_COUNT
@@ -73,7 +74,12 @@ class ProblemRecorder:
         while self._unsent:
             batch = self._unsent[0]
             fence = context.require_fence()
-            outcomes = self._store.execute_all(batch.commands, fence=fence, operation_id=batch.operation_id)
+            try:
+                outcomes = self._store.execute_all(batch.commands, fence=fence, operation_id=batch.operation_id)
+            except OperationIdInvalid:  # The clocks were far ahead. Only the ledger knows whether it has the batch.
+                self._periods = ProblemPeriods(_read_open_periods(self._store))
+                self._unsent.clear()
+                break
             summaries += [outcome.summary for outcome in outcomes]
             self._unsent.popleft()
         return summaries

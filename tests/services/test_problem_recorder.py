@@ -1,11 +1,13 @@
 """The service ``downtime`` records when lasting problems begin and end, in few entries."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from etcdmeta.commands.cluster import SetReadOnly
 from etcdmeta.commands.problem import RecordProblem
-from etcdmeta.errors import InvalidInput, OutcomeUnknown
-from etcdmeta.model.durations import MINUTE, SECOND
+from etcdmeta.errors import InvalidInput, OutcomeUnknown, Unavailable
+from etcdmeta.model.durations import DAY, MINUTE, SECOND
 from etcdmeta.model.entities import (
     ClockReport,
     DiskUsage,
@@ -255,6 +257,18 @@ def test_a_commit_whose_answer_is_lost_is_recorded_once(night, monkeypatch):
             night.look()
     night.look()
     assert len(night.story()) == 1
+
+
+def test_a_commit_that_has_failed_while_the_clocks_were_ahead_blocks_no_later_one(night, monkeypatch):
+    night.report(2, **FULL)
+    with monkeypatch.context() as ahead:
+        ahead.setattr(night.store.internal.clock, "now", lambda: NOW + 365 * DAY)
+        ahead.setattr(night.store, "execute_all", Mock(side_effect=Unavailable("etcd is away")))
+        with pytest.raises(Unavailable):
+            night.look()
+    night.look()
+    night.look()
+    assert len(night.story("node", 2)) == 1
 
 
 def test_what_happens_in_a_read_only_cluster_is_recorded_afterwards(night):
