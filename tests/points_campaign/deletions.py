@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, SECOND
 from tests.points_campaign.clients import Outcome
-from tests.points_campaign.fates import Conditions, KeyHistory, keys_of
+from tests.points_campaign.fates import KeyHistory, keys_of
 from tests.points_campaign.questions import Count, Selection, parse_point
 from tests.points_campaign.remains import FIRST_VALUE
 
@@ -93,9 +93,7 @@ class Episode:
         self._checker = stage.checker
         self._history = KeyHistory(self._checker.fates, log)
         self._began = time.monotonic()
-        # The nodes correct a jump of their clocks, so only a router's own versions are really ahead or behind.
-        self._has_wrong_router = keys.number % 3 == 1
-        self._clock_errors = itertools.cycle((_CLOCK_ERROR, -_CLOCK_ERROR, 0) if self._has_wrong_router else (0,))
+        self._clock_errors = itertools.cycle((_CLOCK_ERROR, -_CLOCK_ERROR, 0) if keys.number % 3 == 1 else (0,))
         self._deleted_keys = set()
 
     def play(self):
@@ -112,7 +110,7 @@ class Episode:
 
     def _write(self):
         points = self._begin_write()
-        self._end_write(points, self._send_points(points))
+        self._end_write(points, *self._send_points(points))
 
     def _repeat_until_acknowledged(self, deletion):
         """The time is limited only after the last fault, because a deletion needs etcd and all its shards at once."""
@@ -130,7 +128,7 @@ class Episode:
         with ThreadPoolExecutor(1) as threads:
             writing = threads.submit(self._send_points, points)
             is_acknowledged = self._delete(deletion)
-        self._end_write(points, writing.result(), racing=deletion.selection.filter(points))
+        self._end_write(points, *writing.result(), racing=deletion.selection.filter(points))
         return is_acknowledged
 
     def _delete(self, deletion):
@@ -139,7 +137,7 @@ class Episode:
         self._history.begin_deletion(deletion.selection)
         began = time.time_ns()
         answer = client.delete(deletion)
-        deleted = self._history.end_deletion(deletion.selection, answer.outcome, self._find_conditions())
+        deleted = self._history.end_deletion(deletion.selection, answer.outcome, is_complete=self._is_complete())
         self._deleted_keys |= keys_of(deleted)
         self._checker.record_answer("deletions", name, answer)
         self._trace(name, began, answer, deleted)
@@ -151,6 +149,7 @@ class Episode:
         return points
 
     def _send_points(self, points):
+        """Returns the outcome, and whether the client has brought the versions."""
         client = self._dice.choice([*self._nodes, self._router])
         if error := next(self._clock_errors):
             client = self._router.with_clock_error(error)
@@ -159,11 +158,14 @@ class Episode:
         answer = self._log.offer(client, points)
         self._checker.record_answer("writes among deletions", name, answer)
         self._trace(name, began, answer, points)
-        return answer.outcome
+        return answer.outcome, client not in self._nodes
 
-    def _end_write(self, points, outcome, racing=frozenset()):
-        certain = self._history.end_write(points, outcome, self._find_conditions(), racing)
-        self._checker.figures["points on deleted keys"] += len(keys_of(certain) & self._deleted_keys)
+    def _end_write(self, points, outcome, has_own_versions, racing=frozenset()):
+        self._history.end_write(
+            points, outcome, has_own_versions=has_own_versions, is_complete=self._is_complete(), racing=racing
+        )
+        if outcome is Outcome.OK:
+            self._checker.figures["points on deleted keys"] += len(keys_of(points) & self._deleted_keys)
 
     def _check(self):
         client, selection = self._dice.choice(self._nodes), Selection(hosts=self._keys.hosts, field="n")
@@ -172,12 +174,8 @@ class Episode:
         else:
             self._checker.check_count(client, Count(selection))
 
-    def _find_conditions(self):
-        injuries = self._checker.list_injuries_since(self._began)
-        return Conditions(
-            are_clocks_right=self._stage.clocks_right_since < self._began and not self._has_wrong_router,
-            are_copies_complete=not any(injury.may_lack_rows for injury in injuries),
-        )
+    def _is_complete(self):
+        return not any(injury.may_lack_rows for injury in self._checker.list_injuries_since(self._began))
 
     def _trace(self, name, began, answer, points):
         """A search for the value in a finding then shows its write and its deletion."""

@@ -1,22 +1,17 @@
 """The lane ``clock``: the wall clock of one node jumps and returns, while all clients overwrite each other's points."""
 
 import itertools
-import math
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from typing import NamedTuple
 
 from etcdmeta.demo.writer import SERIES
-from etcdmeta.model.durations import DAY, HOUR, MINUTE
-from tests.points_campaign.stage import ETCD_IS_AWAY
+from etcdmeta.model.durations import DAY, HOUR, MINUTE, SECOND
 from tests.rigs.wall_clock import set_clock_error
 
-_APART_SECONDS = 4.1
-"""The guarantee: the later write wins if it begins more than 4 s after the earlier one was acknowledged."""
-_CORRECTION_SECONDS = 10.0
-"""The guarantee: new versions are right so long after all clocks agree again."""
-_MIN_LIVE_NODES = 3
+_SMALL_ERROR = 4 * SECOND // 5
+"""The other nodes do not correct this one."""
+_WAVES = 3
 _ERRORS = (DAY, -DAY, 3 * HOUR, -3 * HOUR)
 
 
@@ -32,13 +27,6 @@ class Key(NamedTuple):
     @property
     def later(self):
         return f"{self.series} n=1i {self.time}"
-
-
-class LiveProcess(NamedTuple):
-    node_id: int
-    instance: int
-    since: int
-    interruptions: int
 
 
 class Overwrites:
@@ -81,48 +69,28 @@ class JumpingClock:
     def cause(self, dice):
         stage, node, error = self._stage, dice.choice(self._stage.nodes), next(self._errors)
         overwrites = Overwrites(self._clients, self._log, dice)
-        # A node that starts with a wrong clock uses it until the others answer, which other faults could delay.
+        # Only a running node can report its clock.
         with stage.holding(node):
             if stage.stopping.is_set():
                 return
-            live = self._list_live_processes()
             overwrites.send_wave("before-the-jump")
-            time.sleep(_APART_SECONDS)
             stage.count("jumping clock", f"node {node.id}, by {error // MINUTE:+} min")
-            stage.clocks_right_since = math.inf
             with stage.availability.fault("wrong clock"):
-                self._set_error(node, error)
                 try:
-                    self._overwrite_twice(overwrites, "during-the-jump", node, live)
+                    self._overwrite_with_error(overwrites, "during-the-step", node, _SMALL_ERROR)
+                    self._overwrite_with_error(overwrites, "during-the-jump", node, error)
                     self._wait_for_report(node, error)
                 finally:
-                    self._set_error(node, 0)
-            self._overwrite_twice(overwrites, "after-the-jump", node, live)
+                    set_clock_error(node.folder, 0)
+            self._overwrite_with_error(overwrites, "after-the-jump", node, 0)
             self._wait_for_report(node, 0)
-            stage.clocks_right_since = time.monotonic() + _CORRECTION_SECONDS
 
-    def _set_error(self, node, nanoseconds):
-        set_clock_error(node.folder, nanoseconds)
-
-    def _overwrite_twice(self, overwrites, moment, node, live_before):
-        stage = self._stage
-        for _ in range(2):
+    def _overwrite_with_error(self, overwrites, moment, node, error):
+        set_clock_error(node.folder, error)
+        for _ in range(_WAVES):
             later = overwrites.send_wave(moment)
-            stayed = {node_id for node_id, *_ in live_before & self._list_live_processes()}
-            if node.id in stayed and len(stayed) >= _MIN_LIVE_NODES:
-                self._log.expect(later)
-                stage.counts["overwrites that must win"] += len(later)
-            else:
-                stage.counts["overwrites among too few live nodes"] += len(later)
-            time.sleep(_APART_SECONDS)
-
-    def _list_live_processes(self):
-        """An entry changes when its node restarts, or loses its lease. Empty if etcd is away."""
-        with suppress(*ETCD_IS_AWAY):
-            snapshot = self._stage.store.read_consistent()
-            records = filter(None, (snapshot.liveness(node.id) for node in self._stage.nodes))
-            return {LiveProcess(each.node_id, each.instance, each.since, each.interruptions) for each in records}
-        return set()
+            self._log.expect(later)
+            self._stage.counts["overwrites that must win"] += len(later)
 
     def _wait_for_report(self, node, error):
         """The screens take the offset from there. A node that still reports one must not meet the next jump."""

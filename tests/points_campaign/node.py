@@ -17,15 +17,16 @@ from pathlib import Path
 from unittest.mock import patch
 
 from etcdmeta import errors
-from etcdmeta.agent.cluster_clock import ClusterClock
 from etcdmeta.copies.catching_up import CatchingUp
 from etcdmeta.dataplane.streams import WORKING
 from etcdmeta.model.routing import Route
 from etcdmeta.node.asking import querying
 from etcdmeta.node.asking.deletion.survey import Survey
 from etcdmeta.node.data import pages, row_json
+from etcdmeta.node.data.stamps import RULE_UNKNOWN
 from etcdmeta.node.data.tombstone_set import TombstoneSet
 from etcdmeta.node.owner.shards import GuardedShards
+from etcdmeta.node.owner.versions import GuardedVersions
 from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.node.repair.sharing import RowSharing
 from etcdmeta.node.repair.transfer import RowTransfer
@@ -209,8 +210,8 @@ def stay_inside_the_gate():
     wrap(GuardedShards, "_scan", scan)
 
 
-def trust_the_own_clock():
-    wrap(ClusterClock, "version_time", lambda *_: time.time_ns())
+def trust_the_clocks():
+    wrap(GuardedVersions, "_answer", lambda *_: RULE_UNKNOWN)
 
 
 def query_each_shard_alone():
@@ -255,7 +256,7 @@ REMOVALS = {
     "notice-disk": trust_every_disk,
     "shard-names": trust_every_block,
     "leave-gate": stay_inside_the_gate,
-    "cluster-time": trust_the_own_clock,
+    "order-versions": trust_the_clocks,
     "count-once": query_each_shard_alone,
     "copy-tombstones": copy_no_tombstones,
     "refuse-deleted": accept_deleted_rows,

@@ -33,8 +33,6 @@ class Stage:
         self.is_interrupted = False
         self.impatient_from = 0.0
         """By the monotonic clock. Earlier waiting does not count towards the patience."""
-        self.clocks_right_since = 0.0
-        """By the monotonic clock. It lies in the future while a jump may affect new versions."""
         self.busy = {node: threading.Lock() for node in nodes}
         """Whoever stops or pauses a node holds its lock."""
         self.link = {node: threading.Lock() for node in nodes}

@@ -13,7 +13,7 @@ from etcdmeta import MetaStore
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
 from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
 from etcdmeta.model.cluster_size import MAX_NODES_OF_SMALL_CLUSTER, ClusterSize
-from etcdmeta.model.durations import DAY, SECOND
+from etcdmeta.model.durations import SECOND
 from etcdmeta.node.data import column_digests, pages
 from etcdmeta.node.repair import fetching
 from etcdmeta.node.repair.healing import RowHealing
@@ -53,6 +53,7 @@ from tests.simulation.races import RACES
 from tests.simulation.scene import Tools
 from tests.simulation.small_deletions import SmallDeletions
 from tests.simulation.themes import (
+    CLOCK,
     HALF_WORKING,
     LANES,
     LAST_COPY,
@@ -61,6 +62,7 @@ from tests.simulation.themes import (
     PLAYED_ONCE,
     RESTORE,
     THEMES,
+    allows_any_size,
     choose_lanes,
     choose_theme,
     is_turn_of_defaults,
@@ -73,6 +75,7 @@ from tests.simulation.world.scheduler import Machine, Process, scheduler
 from tests.simulation.world.storage import ColumnsOnDisk, RowsOnDisk
 from tests.simulation.world.threads import spawn
 from tests.simulation.world.whole_files import FilesOnDisk
+from tests.simulation.wrong_clocks import MAX_JUMP
 
 _SHORT_TIMES = {
     "first_retry": 0.1,
@@ -129,15 +132,11 @@ class Campaign:
             "verify_every": dice.choice((20, DEFAULT_VERIFY_EVERY_SECONDS, DEFAULT_VERIFY_EVERY_SECONDS)),
             "times": NodeTimes(quiet_window=dice.choice(QUIET_SECONDS), **times),
         }
-        has_defaults = is_turn_of_defaults(seed) or LOST_MACHINE in self._lanes
-        self._replicas = options.replicas or dice.choice(("default", *DEFAULTS) if has_defaults else ("2", "2", "3"))
-        copies = 3 if self._replicas in DEFAULTS else int(self._replicas)
-        # A move needs a spare node. Without one, the defaults have the cluster that most users begin with.
-        has_spare = self._replicas not in DEFAULTS or _MOVING_LANES.intersection(self._lanes) or dice.random() < 0.3
-        # Only with more than five nodes does a large cluster have some that leave the reports to others.
-        count = dice.choice((5, 6, 7)) if dice.random() < 0.08 else copies + bool(has_spare)
+        choose = _choose_any_cluster if allows_any_size(self._lanes) else _choose_usual_cluster
+        self._replicas, count = choose(seed, self._lanes, options, dice)
+        copies = min(_count_copies(self._replicas), options.nodes or count)
         size = dice.choice(_LARGE_SIZES) if count > 5 or is_turn_of_large_cluster(seed) else None
-        self._size = options.size or size
+        self._size = options.size or (size if count > 2 else None)  # Such a cluster trusts no lone clock.
         node_ids = range(1, 1 + (options.nodes or count))
         storages = [dice.choice((RowsOnDisk, ColumnsOnDisk)) for _ in node_ids]
         storages = _add_whole_files(storages, self._lanes, self._make_dice("files"))
@@ -165,7 +164,7 @@ class Campaign:
         GateChecks(self._cluster, self._moments)
         OwnerChecks(self._cluster)
         DoubtChecks(self._cluster, self.checker)
-        DeletionChecks(self._cluster, self.stage)
+        DeletionChecks(self._cluster)
 
     def run(self):
         """Returns at the end, or at the first finding."""
@@ -341,6 +340,8 @@ class Campaign:
     def _ask_health_and_clients(self):
         """A report of failing requests ends soon only if others succeed, so it does not keep the clients away."""
         troubles = ask_health(self.stage.store)
+        if not self._cluster.were_clocks_right:  # A node may take ten minutes to notice that others were set back.
+            troubles = [trouble for trouble in troubles if trouble.kind is not TroubleKind.CLOCK]
         reasons = [f"health says: {trouble.words}" for trouble in troubles]
         if all(trouble.kind in (TroubleKind.NODE_PROBLEM, TroubleKind.REQUESTS_FAIL) for trouble in troubles):
             reasons += self._find_refusing_clients()
@@ -367,12 +368,34 @@ async def _compare_and_keep(is_replaceable, healing, shard_id):
     return False
 
 
+def _count_copies(replicas):
+    return 3 if replicas in DEFAULTS else int(replicas)
+
+
+def _choose_usual_cluster(seed, lanes, options, dice):
+    """Returns the replicas, and the number of nodes."""
+    has_defaults = is_turn_of_defaults(seed) or LOST_MACHINE in lanes
+    replicas = options.replicas or dice.choice(("default", *DEFAULTS) if has_defaults else ("2", "2", "3"))
+    # A move needs a spare node. Without one, the defaults have the cluster that most users begin with.
+    has_spare = replicas not in DEFAULTS or _MOVING_LANES.intersection(lanes) or dice.random() < 0.3
+    # Only with more than five nodes does a large cluster have some that leave the reports to others.
+    return replicas, dice.choice((5, 6, 7)) if dice.random() < 0.08 else _count_copies(replicas) + bool(has_spare)
+
+
+def _choose_any_cluster(_seed, _lanes, options, dice):
+    """Like `_choose_usual_cluster`. With a single copy, no other owner makes up for a version that one has lost."""
+    least = int(options.replicas) if options.replicas not in (None, *DEFAULTS) else 1
+    count = options.nodes or dice.randint(least, 5)
+    named = [replicas for replicas in ("1", "2", "2") if int(replicas) <= count]
+    return options.replicas or dice.choice(("default", "default", *named)), count
+
+
 def _choose_doubt_times(lanes, dice):
     """With the default margin, each shard of a run counts as written lately, and no note decides anything."""
     if "old-image" not in lanes:
         return {}
-    if "clock" in lanes:
-        return {"clock_margin": 3 * DAY / SECOND}  # The rule demands a margin above the errors of the clocks.
+    if CLOCK in lanes:
+        return {"clock_margin": 2.1 * MAX_JUMP / SECOND}  # The rule demands a margin above the errors of the clocks.
     if "pause" in lanes or dice.random() < 0.3:  # A pause prolongs a write.
         return {"raise_start_count": dice.choice((3.0, 300.0, 300.0))}
     return {"clock_margin": _SMALL_MARGIN_SECONDS, "raise_start_count": dice.choice((3.0, *2 * [_COOLING_SECONDS]))}

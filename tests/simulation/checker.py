@@ -8,6 +8,7 @@ from functools import partial
 from etcdmeta.demo.census import assign_points
 from tests.points_campaign.clients import DATABASE
 from tests.points_campaign.questions import parse_point
+from tests.simulation.checks.versions import VersionChecks
 from tests.simulation.client_checker import ClientChecker
 from tests.simulation.clients import to_line
 from tests.simulation.copies import find_covered
@@ -23,11 +24,12 @@ class Checker(ClientChecker):
     def __init__(self, cluster, trace, min_copies):
         super().__init__(trace, min_copies)
         self._cluster, self._etcd, self._nodes = cluster, cluster.etcd, cluster.nodes
-        self._given_up = set()
+        self.given_up = set()
         """The points that damage has destroyed on all nodes, or whose tombstones it has."""
         self._points_of_shard = defaultdict(set)
         self.setbacks = Setbacks(cluster, self)
         self.losses = Losses(cluster, self)
+        self._versions = VersionChecks(cluster, self)
         cluster.shard_observers.append(self._check_changed_shard)
 
     def _check_round(self, points, known, min_copies):
@@ -38,10 +40,17 @@ class Checker(ClientChecker):
                 owners = f"a whole write set of shard {shard_ids[-1]} with min_copies={min_copies}"
                 require(is_stored, f"an acknowledged point has not reached {owners}: {point}")
 
+    def _check_versions(self, points, began):
+        self._versions.check_order(points, began)
+
     def expect(self, points):
+        self.note_replaceable(points)
+        self._locate(points)
+
+    def note_replaceable(self, points):
+        """They are acknowledged, but a concurrent change may have replaced them on the disks."""
         super().expect(points)
         self.setbacks.note_acknowledged()
-        self._locate(points)
 
     # --- Damage
 
@@ -63,14 +72,14 @@ class Checker(ClientChecker):
 
     def end_injury(self, injury, given_up):
         injury.ended_at = time.monotonic()
-        self._given_up |= given_up
+        self.given_up |= given_up
         self.check_shard(injury.shard_id)
 
     def _find_excused(self, points, began):
-        return super()._find_excused(points, began) | self._given_up.intersection(points)
+        return super()._find_excused(points, began) | self.given_up.intersection(points)
 
     def _leave_out_excused(self, points, copy):
-        points = set(points) - self._given_up
+        points = set(points) - self.given_up
         for injury in self.list_open_injuries():
             if points and injury.shard_id == copy.shard_id:
                 points -= injury.find_excused(points, copy.node.id)
@@ -99,7 +108,7 @@ class Checker(ClientChecker):
 
     def find_remains(self):
         """Names each owner that still has a deleted value. Owners erase in the background."""
-        deleted = self.fates.list_deleted(before=time.monotonic()) - self._given_up
+        deleted = self.fates.list_deleted(before=time.monotonic()) - self.given_up
         return [
             f"shard {shard.id} on node {node.id} has {len(remains)} deleted points, such as: {min(remains)}"
             for node in self._nodes.values()

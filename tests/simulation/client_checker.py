@@ -44,10 +44,15 @@ class ClientChecker(AnswerChecker):
         self.note(f"{name} since {began:.3f}: {answer.text or answer.outcome}; {values}")
         if answer.outcome is Outcome.OK:
             self._check_round(points, known, min_copies)
+            if not client.brings_versions:
+                self._check_versions(points, began)
         return answer
 
     def _check_round(self, points, known, min_copies):
         """For an acknowledged write. ``known``: the coordinator's snapshot before it."""
+
+    def _check_versions(self, points, began):
+        """For an acknowledged write with automatic versions."""
 
     def expect(self, points):
         self._acknowledged.update(points)

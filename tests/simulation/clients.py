@@ -35,11 +35,15 @@ class Client:
         if clock_error is not None:
             self.name += f" at {clock_error // SECOND:+} s"
 
+    @property
+    def brings_versions(self):
+        return self._clock_error is not None
+
     def with_clock_error(self, nanoseconds):
         return Client(self.node, nanoseconds)
 
-    def write(self, lines, hang_up_after=_WRITE_SECONDS, on_part=None, **options):
-        """``on_part`` gets the lines that are acknowledged although others are not."""
+    def write(self, lines, hang_up_after=_WRITE_SECONDS, on_part=None, on_failure=None, **options):
+        """``on_part`` gets the lines that are acknowledged although others are not, and ``on_failure`` each cause."""
         version = None if self._clock_error is None else time.time_ns() + self._clock_error
         points = [_to_point(line, version) for line in lines.splitlines()]
 
@@ -52,15 +56,18 @@ class Client:
                     acknowledged.extend(
                         line for line in lines.splitlines() if _to_point(line, version) not in error.points
                     )
+                    causes.extend(cause for _, cause in error.failures)
                     raise
 
-        acknowledged, began, pauses = [], scheduler.now, self.node.pauses
+        acknowledged, causes, began, pauses = [], [], scheduler.now, self.node.pauses
         was_paused = self.node.process.is_paused
         answer = self._ask(write, hang_up_after)
         if not was_paused and pauses == self.node.pauses and not self.node.is_stopping:
             require(scheduler.now < began + _WRITE_SECONDS, f"{self.name} never answers a write: {lines}")
         if acknowledged and on_part:
             on_part(acknowledged)
+        for cause in causes if on_failure else ():
+            on_failure(cause)
         # A deletion may refuse a point with a version of its own for good, so the checker must not judge the status.
         return answer if version is None else answer._replace(status=None)
 

@@ -48,6 +48,11 @@ class Cluster:
     def snapshot(self):
         return self.etcd.snapshot
 
+    @property
+    def were_clocks_right(self):
+        """Whether no clock has been wrong so far. A node may keep a wrong time long after the clocks have returned."""
+        return not any(node.clock.was_set for node in self.nodes.values())
+
     def list_shards(self):
         return [shard for group in self.snapshot.groups() for shard in group.shards]
 

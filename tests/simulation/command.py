@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.simulation.campaign import DEFAULTS
 from tests.simulation.planting import RULES, compile_edits, plant
 from tests.simulation.seeds import run_seed
-from tests.simulation.themes import BESIDE_RESTORE, LANES, RESTORE
+from tests.simulation.themes import BESIDE_CLOCK, BESIDE_RESTORE, CLOCK, LANES, RESTORE, allows_any_size
 from tests.simulation.trace import select_story
 from tests.simulation.world.stdlib import real_monotonic
 
@@ -64,8 +64,8 @@ def _parse_options():
         default=_DEFAULT_SECONDS,
         help="simulated time with faults, for each seed (default: %(default)s)",
     )
-    add("--nodes", type=_at_least(3), help="how many nodes run (default: 3 to 7, by the seed)")
-    add("--replicas", choices=("2", "3", *DEFAULTS), help="late: the default, in a database from before most nodes")
+    add("--nodes", type=_at_least(1), help="how many nodes run (default: 1 to 7, by the seed)")
+    add("--replicas", choices=("1", "2", "3", *DEFAULTS), help="late: the default, in a database older than most nodes")
     add("--size", type=_at_least(3), help="apply the rules for so many nodes; above 20, a cluster is large")
     add("--only", nargs="*", choices=LANES, metavar="EVENT", help="only these beside the writes, or none: %(choices)s")
     add("--plant", type=_mistake, metavar="MISTAKE", help=f"break a rule on purpose; {_RULES_FOLDER} has the names")
@@ -73,6 +73,10 @@ def _parse_options():
     options = parser.parse_args()
     if RESTORE in (options.only or ()) and (others := set(options.only).difference((RESTORE, *BESIDE_RESTORE))):
         parser.error(f"{min(others)} cannot run beside {RESTORE}; these can: {' '.join(BESIDE_RESTORE)}")
+    if (options.nodes in (1, 2) or options.replicas == "1") and not allows_any_size(options.only or ()):
+        parser.error(f"so few nodes or replicas need --only {CLOCK}, with any of these: {' '.join(BESIDE_CLOCK)}")
+    if options.nodes and options.replicas not in (None, *DEFAULTS) and options.nodes < int(options.replicas):
+        parser.error(f"{options.replicas} replicas need at least as many nodes")
     return options
 
 
@@ -159,6 +163,8 @@ def _print_totals(totals):
         "lists answered": totals["lists"],
         "first and last values": totals["searches"],
         "deletions acknowledged": totals["deletions"],
+        "overwritten keys judged": totals["judged keys"],
+        "those with one answer": totals["keys with one answer"],
         "catch-ups": totals["catch-ups"],
         "those that skipped rows": totals["skipping catch-ups"],
         "images that lacked points": totals["images"],

@@ -6,6 +6,7 @@ from tests.points_campaign.deletions import Deletions
 from tests.points_campaign.moves import move_shards
 from tests.points_campaign.truncation import Truncation
 from tests.simulation.bursts import Bursts
+from tests.simulation.clock_lane import play_wrong_clocks
 from tests.simulation.digests import Scans
 from tests.simulation.half_working import HalfWorkingNode
 from tests.simulation.images import Images
@@ -13,8 +14,7 @@ from tests.simulation.last_copies import lose_last_copy
 from tests.simulation.lasting_faults import LastingFaults
 from tests.simulation.lost_machine import LostMachine
 from tests.simulation.races import RACES, play_races
-from tests.simulation.themes import HALF_WORKING, LAST_COPY, LOST_MACHINE
-from tests.simulation.wrong_clock import WrongClock
+from tests.simulation.themes import CLOCK, HALF_WORKING, LAST_COPY, LOST_MACHINE
 
 
 def make_events(tools, of_nodes, aim, lanes):
@@ -46,7 +46,7 @@ def make_events(tools, of_nodes, aim, lanes):
         "errors": partial(faults.fail_calls, requests),
         "damage": aimed(damage.cause),
         "old-image": Images(tools, aim).cause,
-        "clock": WrongClock(stage, of_nodes, log).cause,
+        CLOCK: partial(play_wrong_clocks, tools, of_nodes, lanes),
         "lasting": aimed(LastingFaults(stage, tools.cluster, load).cause),
         HALF_WORKING: HalfWorkingNode(stage, tools.cluster, load).cause,
         LAST_COPY: partial(lose_last_copy, tools),

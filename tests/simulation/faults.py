@@ -129,7 +129,7 @@ class Faults:
             for shard_id in list(node.stored.rows):
                 for other in others:
                     failures.enter_context(other.disk.failing(shard_id, share=1))
-                spawn("reader", self._load.read_from, node.copy(shard_id), dice, Client(dice.choice(others)))
+                spawn("reader", self._load.read_from, node.copy(shard_id), dice, Client(dice.choice(others or [node])))
                 # Only a ticket from the same old cache can get as far as the gate's floor.
                 spawn("writer", partial(self._load.write_beside, timeout=0.5), node.copy(shard_id), dice, Client(node))
             time.sleep(1)

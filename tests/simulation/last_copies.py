@@ -2,12 +2,14 @@
 
 import time
 from contextlib import ExitStack
+from functools import partial
 
 from etcdmeta.commands.shard import AssignOwner, FailOwner, RemoveOwner, SetOwnerStatus
 from etcdmeta.model.states import OwnerStatus
 from tests.points_campaign.moves import as_operator
 from tests.simulation import damage
 from tests.simulation.breakpoints import Hold
+from tests.simulation.clients import Client
 from tests.simulation.scene import Scene, wait_briefly
 from tests.simulation.world.threads import spawn
 
@@ -45,7 +47,10 @@ class _LossScene(Scene):
                 self._stop_holder()
             end_of_pull = Hold("end pull", self._all, count=int(dice.random() < 0.3))
             self._keep(self._tools.breakpoints.holding(end_of_pull))
-            lose()
+            if self._tools.cluster.were_clocks_right:
+                lose()
+            else:
+                self._write_before_pull(lose)
         self._tools.operator.shards_to_repair.add(self._copy.shard_id)
         for step in dice.choices((self.begin_read, self.begin_read, self.begin_write, self._begin_deletion), k=3):
             step()
@@ -55,6 +60,14 @@ class _LossScene(Scene):
 
     def _holding(self, name):
         return self._tools.breakpoints.holding(Hold(name, self._all, count=float("inf")))
+
+    def _write_before_pull(self, lose):
+        """The new owner lacks the shard's greatest version, and so does a node that has not written lately."""
+        with self._holding("greatest version"):
+            lose()
+            for node in self._tools.stage.nodes:
+                write = partial(self._tools.load.write_beside, self._copy, self._dice, Client(node), min_copies=1)
+                spawn("writer", write).join(0.3)
 
     def _begin_deletion(self):
         spawn("deletion", self.delete).join(0.3)

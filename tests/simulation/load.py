@@ -28,7 +28,7 @@ _DELETED_MEASUREMENT = "dropped"
 class Load:
     def __init__(self, stage, clients, replicas):
         self._replicas = replicas
-        self._most_copies = math.inf
+        self._most_copies = replicas if replicas == 1 else math.inf
         self._used_times = set()
         self._has_deletion = False
         self._stage, self._checker, self._clients = stage, stage.checker, clients
@@ -160,17 +160,17 @@ class Load:
         return selection._replace(start=at - dice.randrange(DAY), end=at + dice.randrange(DAY))
 
     def _write(self, client, points, **options):
-        began, are_clocks_right = time.time_ns(), self._stage.clocks_right_since < time.monotonic()
+        began = time.time_ns()
         answer = self._checker.offer(client, points, on_part=self._checker.expect, **options)
         self._checker.record_answer("new points", f"a write through {client.name}", answer)
         if answer.outcome is Outcome.OK:
             self._checker.expect(points)
-        if are_clocks_right and self._stage.clocks_right_since < time.monotonic():
+        if not any(node.clock.was_set for node in self._stage.nodes):
             self._check_versions(points, began)
         return answer.outcome is Outcome.OK
 
     def _check_versions(self, points, began):
-        """With an earlier version, a point would lose to one that was acknowledged before it was sent."""
+        """With an earlier version, a point would lose to an earlier one whose writer has brought its own."""
         shards = [rows for node in self._stage.nodes for rows in node.stored.rows.values()]
         for point in points:
             key = parse_point(point).key

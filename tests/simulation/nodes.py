@@ -23,6 +23,8 @@ from tests.simulation.world.threads import Waiters, spawn
 
 _AGENT_PORT = 8188
 _STOP_SECONDS = 30.0
+_COUNTER_RATES = (1, 1.0004, 0.9996)
+"""The protocol allows a difference of 0.1 %."""
 
 
 class Node(Machine):
@@ -32,6 +34,7 @@ class Node(Machine):
         name = f"n{node_id}"
         super().__init__(name, Disk(Path(name)))
         self.id = node_id
+        self.counter_rate = _COUNTER_RATES[node_id % len(_COUNTER_RATES)]
         self.shards = self.disk.folder / "shards"
         self.data_dir = self.disk.folder / "agent"
         self.stored = StoredShards()

@@ -52,7 +52,7 @@ class SmallDeletions:
             checker.fates.forbid(points)
             if points:
                 checker.check_selection(client, selection)
-                for each in dice.sample(self._clients, 2):
+                for each in dice.sample(self._clients, min(2, len(self._clients))):
                     checker.check_listing(each, Listing(selection))
 
     def make_own_selection(self, copy):

@@ -5,6 +5,7 @@ from typing import NamedTuple
 from etcdmeta.copies.copying import DEFAULT_GRACE_SECONDS
 from tests.simulation.races import RACES
 
+CLOCK = "clock"
 HALF_WORKING = "half-working"
 LAST_COPY = "last-copy"
 LOST_MACHINE = "lost-machine"
@@ -25,7 +26,7 @@ LANES = {
     "no-erasure": 3,
     "damage": 1.5,
     "old-image": 1,
-    "clock": 5,
+    CLOCK: 0.5,
     "burst": 0.5,
     "move": 2,
     "drain": 8,
@@ -69,7 +70,7 @@ THEMES = {
     "silence": Theme("pause cut"),
     "images": Theme("old-image", "owners pull"),
     "disks": Theme("slow-disk full-disk late-writes", "owners export"),
-    "versions": Theme("clock delete drain"),
+    CLOCK: Theme(CLOCK, "owners pull"),
     "leftovers": Theme("move verify damage", "drop push owners"),
     "salvages": Theme("burst damage small-deletions", "salvage damage tombstone export"),
     "verdicts": Theme("lasting"),
@@ -79,6 +80,8 @@ THEMES = {
     LAST_COPY: Theme(LAST_COPY, "owners pull drop"),
     RESTORE: Theme(RESTORE),
 }
+BESIDE_CLOCK = ("crash", "move", "drain", "errors", "lag", "truncate", "delete", "old-image", LAST_COPY)
+"""These lanes can hide a shard's greatest version, and run with any number of nodes and copies."""
 BESIDE_LOST_MACHINE = ("delay", "loss", "cut", "lag", "etcd", "slow-disk", "full-disk", "move", "small-writers", "read")
 """These lanes neither start a node nor damage a second copy."""
 BESIDE_RESTORE = ("delay", "loss", "cut", "lag", "etcd", "pause", "crash", "errors", "slow-disk", "full-disk", "read")
@@ -106,10 +109,17 @@ def is_turn_of_defaults(seed):
     return (rounds + place) % 7 in range(1, 5)
 
 
+def allows_any_size(lanes):
+    """The other runs need at least three nodes."""
+    return CLOCK in lanes and set(lanes) <= {CLOCK, *BESIDE_CLOCK}
+
+
 def choose_lanes(theme, dice):
     """The further lanes let any two meet sooner or later."""
     if theme == HALF_WORKING:
         return {theme}
+    if theme == CLOCK:
+        return {theme, *dice.sample(BESIDE_CLOCK, dice.choice((1, 2, 2, 3)))}
     count = dice.choice((0, 0, 0, 1) if theme in RACES else (0, 1, 1, 2))
     further = {LOST_MACHINE: BESIDE_LOST_MACHINE, RESTORE: BESIDE_RESTORE}.get(theme, MIXABLE)
     return {*THEMES[theme].lanes.split(), *dice.sample(further, count)}

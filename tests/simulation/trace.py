@@ -52,7 +52,7 @@ def _describe_owner(owner):
 
 
 def select_story(lines, finding):
-    """Returns the last lines that are events of the campaign, or name a shard or a value of the finding."""
-    subjects = re.findall(r"shard \d+|n=\d+i", finding)
+    """Returns the last lines that are events of the campaign, or name a shard, a value or a key of the finding."""
+    subjects = re.findall(r"shard \d+|n=\d+i|\bk\d+", finding)
     pattern = re.compile(rf"\b({'|'.join([EVENT, *subjects])})\b")
     return list(filter(pattern.search, lines))[-_STORY_LINES:]

@@ -12,8 +12,8 @@ from tests.simulation.world.stdlib import START_TIME
 
 
 class DeletionChecks:
-    def __init__(self, cluster, stage):
-        self._cluster, self._stage = cluster, stage
+    def __init__(self, cluster):
+        self._cluster = cluster
         self._recorded = set()
         observe(Deletion, "run", self._check_answer)
         observe(Deletion, "_record", self._note_record)
@@ -63,8 +63,8 @@ class DeletionChecks:
 
     def _check_version(self, tombstone, began):
         is_current = tombstone.version >= START_TIME + (began - 0.001) * SECOND
-        are_clocks_right = self._stage.clocks_right_since < began
-        require(is_current or not are_clocks_right, f"the version of {tombstone} is older than its deletion")
+        if self._cluster.were_clocks_right:
+            require(is_current, f"the version of {tombstone} is older than its deletion")
 
 
 def _has_received(tombstones, copy):

@@ -9,6 +9,7 @@ from etcdmeta.dataplane.storage.turns import Purpose
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.owner.shards import GuardedShards
 from etcdmeta.node.storage.shards import LocalShards
+from etcdmeta.replication.drop_confirmation import NO_SHARD
 from etcdmeta.replication.gate import Gate, _is_pull, _Use
 from etcdmeta.replication.tickets import NO_REVISION, PULL_ANY_TOKEN
 from tests.points_campaign.node import wrap
@@ -54,6 +55,9 @@ class GateChecks:
 
     def _check_entry(self, original, gate, use, ticket):
         """The gate decides after its last wait, by one of the snapshots that it has from then on."""
+        if ticket.shard_id == NO_SHARD:  # This only raises the floor.
+            yield from original(gate, use, ticket)
+            return
         copy = scheduler.fiber.process.machine.copy(ticket.shard_id)
         first = before = _Knowledge.of(gate, ticket.shard_id)
         arrived_at, running = gate._doubts._now(), _list_writes(gate, ticket.shard_id)
@@ -69,7 +73,7 @@ class GateChecks:
         objections = [_find_objection(certain._replace(snapshot=each), use, ticket) for each in snapshots]
         admits = f"the gate admits a request to {use.name.lower()} {copy}"
         require("" in objections, f"{admits}, although {objections[-1]}")
-        if use is _Use.WRITE and not copy.node.clock_error:
+        if use is _Use.WRITE and self._cluster.were_clocks_right:
             check_note(copy, arrived_at)
             copy.node.written_at[copy.shard_id] = arrived_at
         if _is_pull(ticket):

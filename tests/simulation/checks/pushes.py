@@ -41,8 +41,11 @@ class PushChecks:
         return {
             copy.shard_id: f"{copy} has not pushed its rows after {cause}"
             for copy, (since, cause) in self._due.items()
-            if copy.rows and copy.tried_push_at < since
+            if copy.rows and copy.tried_push_at < since and self._has_other_owners(copy)
         }
+
+    def _has_other_owners(self, copy):
+        return any(owner.node_id != copy.node.id for owner in self._cluster.snapshot.shard(copy.shard_id).owners)
 
     def _note_duties(self, before, after):
         for copy in self._cluster.list_copies(after.id):

@@ -130,12 +130,19 @@ class Disk:
 
     def read_synced(self, path):
         """Returns what any power failure would leave of a file. None if it could vanish."""
+        inode = self._find_synced(path)
+        return inode and inode.synced_content
+
+    def list_synced(self, folder):
+        """Returns the names that the folder had at its last sync."""
+        inode = self._find_synced(folder)
+        return list(inode.synced_entries) if inode else []
+
+    def _find_synced(self, path):
         inode = self._find_inode(self.folder)
         for name in path.relative_to(self.folder).parts:
-            inode = inode.synced_entries.get(name)
-            if inode is None:
-                return None
-        return inode.synced_content
+            inode = inode and inode.synced_entries.get(name)
+        return inode
 
     def write_durably(self, path, content):
         """For damage, which takes no time."""

@@ -16,12 +16,29 @@ _LONGEST_LATENESS = 0.05
 _MAX_CHANCES_BETWEEN_PREEMPTIONS = 200
 
 
+class WallClock:
+    """``drift``: the share by which it runs too fast."""
+
+    def __init__(self):
+        self.drift = 0
+        self.was_set = False
+        self._error, self._since = 0, 0.0
+
+    @property
+    def error(self):
+        """The nanoseconds by which it is ahead."""
+        return self._error + int(self.drift * (scheduler.now - self._since) * 1e9)
+
+    def set(self, error, drift=0):
+        self._error, self._since, self.drift, self.was_set = error, scheduler.now, drift, True
+
+
 class Machine:
-    """What outlasts a process. ``clock_error``: the nanoseconds by which its wall clock is ahead."""
+    """What outlasts a process. ``counter_rate``: of its raw monotonic clock, which no timer uses."""
 
     def __init__(self, name, disk=None):
         self.name, self.disk = name, disk
-        self.clock_error = 0
+        self.clock, self.counter_rate = WallClock(), 1
         self.has_power = True
 
 

@@ -35,11 +35,12 @@ def refuse_real_network(*_, **__):
 
 
 def _replace_clocks():
-    def monotonic_ns(_clock=None):
-        return int(scheduler.now * 1e9)
+    def monotonic_ns(clock=None):
+        rate = scheduler.fiber.process.machine.counter_rate if clock == time.CLOCK_MONOTONIC_RAW else 1
+        return int(rate * scheduler.now * 1e9)
 
     def time_ns():
-        error = 0 if scheduler.fiber is None else scheduler.fiber.process.machine.clock_error
+        error = 0 if scheduler.fiber is None else scheduler.fiber.process.machine.clock.error
         return START_TIME + monotonic_ns() + error
 
     time.monotonic = time.perf_counter = threading._time = queue.time = lambda: scheduler.now
