@@ -619,14 +619,17 @@ def test_rows_that_an_old_route_has_left_on_one_owner_hide_no_later_write(site, 
 @pytest.mark.long
 def test_a_dropped_shard_of_a_truncated_group_blocks_no_write(own_site):
     (node,) = own_site.start_nodes(1)
-    shard = own_site.create_shard(replicas=1, points=1)
-    own_site.truncate(shard)
-    own_site.store.query(f"DROP SHARD {shard.id}")
+    database = own_site.create_database(1, shards_per_group=2)
+    points = [point("1", host=host) for host in range(8)]
+    write(node, database, *points)
+    dropped, _ = node.store.snapshot().policy(database).group_at(NOW).shards
+    own_site.store.truncate_shard_groups(NOW + 1, database=database)
+    own_site.store.query(f"DROP SHARD {dropped.id}")
     own_site.update_caches()
     with patch("etcdmeta.node.asking.batch_router.backoff_delay", return_value=TIMEOUT):
-        write(node, shard.database, point("new"))
-    (successor,) = node.store.snapshot().policy(shard.database).group_at(NOW + 1).shards
-    assert node.storage.times(successor.id) == [NOW + 1]
+        write(node, database, *points)
+    successors = node.store.snapshot().policy(database).group_at(NOW + 1).shards
+    assert sum(len(node.storage.times(shard.id)) for shard in successors) == len(points)
 
 
 # --- The wire
