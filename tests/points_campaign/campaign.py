@@ -197,7 +197,7 @@ def print_figures(rounds, seconds):
         f"counts:   {total['counts']:,} answered, {total['refused counts']:,} refused; of {total['counted points']:,} "
         f"points in them, {total['exactly counted points']:,} were in groups with only one right count",
         f"deleted:  {total['deleted']:,} points by {total['deletions']:,} deletions; {total['refused deletions']:,} "
-        f"tries failed; {total['points on deleted keys']:,} later points on deleted keys had to stay",
+        f"tries failed; {total['points on deleted keys']:,} later points on deleted keys were acknowledged",
         *format_availability([each.availability for each in rounds]),
         f"excused:  {total['excused reads']} incomplete reads and {total['excused copies']} incomplete files, "
         "between a fault without a trace and the next verification",

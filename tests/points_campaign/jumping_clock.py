@@ -1,4 +1,4 @@
-"""The lane ``clock``: the wall clock of one node jumps and returns, while all clients overwrite each other's points."""
+"""The lane ``clock``: the wall clock of one node jumps and returns, while all nodes overwrite each other's points."""
 
 import itertools
 import time
@@ -60,10 +60,14 @@ class Overwrites:
 
 
 class JumpingClock:
-    """``log``: a `PointLog`. It gets only the later values, so the checker expects those in all copies and reads."""
+    """``clients``: those of the nodes, and then a router. That one is left out, because it brings its own versions.
+
+    ``log``: a `PointLog`. It gets only the later values, so the checker expects those in all copies and reads.
+    """
 
     def __init__(self, stage, clients, log):
-        self._stage, self._clients, self._log = stage, clients, log
+        self._stage, self._log = stage, log
+        *self._clients, _ = clients
         self._errors = itertools.cycle(_ERRORS)
 
     def cause(self, dice):

@@ -25,7 +25,7 @@ class Rule(NamedTuple):
     """A documented rule, with the ``edits`` that break it.
 
     ``unchecked``: why the simulation does not notice that. Such a rule needs no edits, and names an ordinary ``test``.
-    ``only``: the events with which to look for it, if too few seeds have them.
+    ``only``: the events with which to look for it, if too few seeds have them. ``options``: further ones for that.
     """
 
     name: str
@@ -34,6 +34,7 @@ class Rule(NamedTuple):
     unchecked: str = ""
     test: str = ""
     only: str = ""
+    options: str = ""
 
 
 def _load_rules():

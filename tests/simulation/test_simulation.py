@@ -122,5 +122,5 @@ def test_a_planted_mistake_is_found(run, mistake, events, finding):
 def test_each_broken_rule_is_found(run, mistake):
     """An error of Python would only show that the edit no longer fits."""
     only = RULES[mistake].only and f"--only {RULES[mistake].only}"
-    result = run(f"scripts/simulate --seed 1 --minutes 12 --plant {mistake} {only}")
+    result = run(f"scripts/simulate --seed 1 --minutes 12 --plant {mistake} {RULES[mistake].options} {only}")
     assert not re.search("(Name|Attribute|Type)Error", read_finding(result))
