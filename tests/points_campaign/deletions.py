@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from etcdmeta.model.durations import DAY, HOUR, MINUTE, SECOND
 from tests.points_campaign.clients import Outcome
-from tests.points_campaign.fates import KeyHistory, keys_of
+from tests.points_campaign.fates import Conditions, KeyHistory, keys_of
 from tests.points_campaign.questions import Count, Selection, parse_point
 from tests.points_campaign.remains import FIRST_VALUE
 
@@ -93,7 +93,8 @@ class Episode:
         self._checker = stage.checker
         self._history = KeyHistory(self._checker.fates, log)
         self._began = time.monotonic()
-        self._clock_errors = itertools.cycle((_CLOCK_ERROR, -_CLOCK_ERROR, 0) if keys.number % 3 == 1 else (0,))
+        self._has_wrong_router = keys.number % 3 == 1
+        self._clock_errors = itertools.cycle((_CLOCK_ERROR, -_CLOCK_ERROR, 0) if self._has_wrong_router else (0,))
         self._deleted_keys = set()
 
     def play(self):
@@ -137,7 +138,7 @@ class Episode:
         self._history.begin_deletion(deletion.selection)
         began = time.time_ns()
         answer = client.delete(deletion)
-        deleted = self._history.end_deletion(deletion.selection, answer.outcome, is_complete=self._is_complete())
+        deleted = self._history.end_deletion(deletion.selection, answer.outcome, self._find_conditions())
         self._deleted_keys |= keys_of(deleted)
         self._checker.record_answer("deletions", name, answer)
         self._trace(name, began, answer, deleted)
@@ -161,11 +162,9 @@ class Episode:
         return answer.outcome, client not in self._nodes
 
     def _end_write(self, points, outcome, has_own_versions, racing=frozenset()):
-        self._history.end_write(
-            points, outcome, has_own_versions=has_own_versions, is_complete=self._is_complete(), racing=racing
-        )
-        if outcome is Outcome.OK:
-            self._checker.figures["points on deleted keys"] += len(keys_of(points) & self._deleted_keys)
+        conditions = self._find_conditions()
+        certain = self._history.end_write(points, outcome, conditions, racing, has_own_versions=has_own_versions)
+        self._checker.figures["points on deleted keys"] += len(keys_of(certain) & self._deleted_keys)
 
     def _check(self):
         client, selection = self._dice.choice(self._nodes), Selection(hosts=self._keys.hosts, field="n")
@@ -174,8 +173,12 @@ class Episode:
         else:
             self._checker.check_count(client, Count(selection))
 
-    def _is_complete(self):
-        return not any(injury.may_lack_rows for injury in self._checker.list_injuries_since(self._began))
+    def _find_conditions(self):
+        injuries = self._checker.list_injuries_since(self._began)
+        return Conditions(
+            are_clocks_right=self._stage.find_last_lead() < self._began and not self._has_wrong_router,
+            are_copies_complete=not any(injury.may_lack_rows for injury in injuries),
+        )
 
     def _trace(self, name, began, answer, points):
         """A search for the value in a finding then shows its write and its deletion."""

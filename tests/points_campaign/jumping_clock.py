@@ -1,6 +1,7 @@
 """The lane ``clock``: the wall clock of one node jumps and returns, while all nodes overwrite each other's points."""
 
 import itertools
+import math
 import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
@@ -79,6 +80,7 @@ class JumpingClock:
                 return
             overwrites.send_wave("before-the-jump")
             stage.count("jumping clock", f"node {node.id}, by {error // MINUTE:+} min")
+            stage.find_last_lead = lambda: math.inf  # A shard keeps the time of a clock that was ahead.
             with stage.availability.fault("wrong clock"):
                 try:
                     self._overwrite_with_error(overwrites, "during-the-step", node, _SMALL_ERROR)

@@ -1,5 +1,6 @@
 """What the lanes share: the cluster, the counts, and the locks by which they keep out of each other's way."""
 
+import math
 import threading
 import time
 from collections import Counter
@@ -33,6 +34,8 @@ class Stage:
         self.is_interrupted = False
         self.impatient_from = 0.0
         """By the monotonic clock. Earlier waiting does not count towards the patience."""
+        self.find_last_lead = lambda: -math.inf
+        """Returns until when automatic versions may be ahead of the time, by the monotonic clock."""
         self.busy = {node: threading.Lock() for node in nodes}
         """Whoever stops or pauses a node holds its lock."""
         self.link = {node: threading.Lock() for node in nodes}

@@ -15,6 +15,7 @@ from etcdmeta.copies.verifying import DEFAULT_VERIFY_EVERY_SECONDS
 from etcdmeta.model.cluster_size import MAX_NODES_OF_SMALL_CLUSTER, ClusterSize
 from etcdmeta.model.durations import SECOND
 from etcdmeta.node.data import column_digests, pages
+from etcdmeta.node.data.stamps import BOUND_LEAD
 from etcdmeta.node.repair import fetching
 from etcdmeta.node.repair.healing import RowHealing
 from etcdmeta.node.times import NodeTimes
@@ -151,6 +152,7 @@ class Campaign:
         self.checker = self._CHECKER(self._cluster, self.trace, None if self._replicas in DEFAULTS else 1)
         patience = _SHORT_PATIENCE_SECONDS if self._has_short_times else _PATIENCE_SECONDS
         self.stage = Stage(None, self._nodes, self.checker, partial(self.trace.note, EVENT), patience)
+        self.stage.find_last_lead = self._find_last_lead
         self._moments = Moments(self._cluster, THEMES[theme].moments.split())
         self._load = Load(self.stage, self._clients, copies)
         self._install_checks()
@@ -324,6 +326,12 @@ class Campaign:
                 raise Finding(f"not healthy {self.stage.patience:g} s after the faults: {'; '.join(reasons)}")
             time.sleep(self._dice.uniform(1, 3))  # At a fixed pace, each look could meet a write.
         self.stage.note("the cluster is healthy")
+
+    def _find_last_lead(self):
+        """A shard keeps the time of a clock that was ahead. After a start, its versions can be ahead for a moment."""
+        if not self._cluster.were_clocks_right:
+            return math.inf
+        return max(node.started_at for node in self._nodes) + BOUND_LEAD / SECOND
 
     def _find_unhealthy(self, lanes):
         reasons = find_unsettled(self._etcd.snapshot) + self._find_too_few_copies()

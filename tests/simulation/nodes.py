@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 from functools import cache, partial
 from pathlib import Path
 from unittest.mock import patch
@@ -46,6 +47,7 @@ class Node(Machine):
         self.written_at = {}
         """When the gate has last admitted a write to each shard of the present disk, by the node's clock."""
         self.pauses = 0
+        self.started_at = 0.0
         self.injured_shards = set()
         """Those whose copies a fault has ever damaged here."""
         self.doubtful_digests = set()
@@ -77,7 +79,7 @@ class Node(Machine):
         self.written_at, self._invariants = {}, Invariants(self)
 
     def start(self):
-        self.has_power, self.is_stopping = True, False
+        self.has_power, self.is_stopping, self.started_at = True, False, time.monotonic()
         self.process = Process(self, self._invariants.check)
         self._thread = spawn("main", self._run, process=self.process)
 
