@@ -116,6 +116,18 @@ def test_a_last_copy_refuses_writes_until_it_has_the_tombstones_of_its_holders(c
     write(owner, shard)
 
 
+def test_a_repair_for_another_fault_also_restores_a_lost_file_of_tombstones(cluster):
+    owner = ReferenceNode(cluster)
+    shard = cluster.create_shard(replicas=1, points=3)
+    delete_first_point(owner, shard)
+    find_marker(owner, shard, "tombstones").unlink()
+    owner.database._report_damage(shard.id, "it is suspect")
+    cluster.wait_for(lambda now: now.shard(shard.id).owner(owner.id).damage)
+    accept(cluster, owner, shard)
+    owner.restart()
+    check_that_only_covered_writes_fail(owner, shard)
+
+
 def test_a_copy_of_such_an_owner_refuses_writes_until_the_holder_is_given_up(cluster):
     shard, former, owner = move_away(cluster)
     former.stop()

@@ -82,6 +82,8 @@ class RowTransfer(ShardTransfer):
         await self._shards.check_files(shard_ids)
 
     async def salvage(self, shard_id: int) -> None:
+        # This looks at their file, which no scan of the rows does. Another fault may have been reported.
+        await self._shards.deletions.list_tombstones(shard_id, may_be_damaged=True)
         await self._note_lost_tombstones(shard_id)
         await self._healing.remove_damage(shard_id)
 
