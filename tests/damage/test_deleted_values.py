@@ -1,6 +1,7 @@
 """A deleted value leaves every file, and nothing brings it back."""
 
 import re
+from unittest.mock import patch
 
 import pyarrow.parquet as pq
 import pytest
@@ -108,12 +109,19 @@ def test_an_owner_that_a_restore_has_brought_back_takes_writes_and_shows_no_dele
     cluster.restore(cluster.folder / "backup")
     old.start()
 
-    old.database.write(shard.database, make_points(1, first=40), timeout=TIMEOUT)
+    (point,) = make_points(1, first=40)
+    with (  # The absent node may have greater versions. The write gives up at once, and not only at its timeout.
+        patch("etcdmeta.node.asking.batch_router.backoff_delay", return_value=TIMEOUT),
+        pytest.raises(errors.NotAcknowledged, match="etcd was restored, and the shard waits for"),
+    ):
+        old.database.write(shard.database, [point], timeout=TIMEOUT)
+    old.database.write(shard.database, [point._replace(version=old.database.now())], timeout=TIMEOUT)
     reads = [Read("the read", lambda: times(old.database.read(shard.database)), times(make_points(41)))]
     with reading(reads):
         wait_for_answers(reads, "are reported")
         new.start()
         wait_for_answers(reads)
+    old.database.write(shard.database, [point], timeout=TIMEOUT)
     old.stop()
     assert not has_secret(old.folder)
 

@@ -273,6 +273,17 @@ def test_all_owners_get_the_new_version_of_a_write_that_only_one_has_found_too_l
 
 
 @pytest.mark.long
+def test_a_write_is_not_sent_twice_because_its_request_was_long_on_its_way(site):
+    shard = site.create_shard(replicas=1)
+    (owner,), (coordinator, _) = shard.owners, shard.others
+    versions, merges = owner._serving.shards.versions, record_merges(owner)
+    with_concurrent_write = [GreatestVersion(time.time_ns() + HOUR), *[DEFAULT] * 3]
+    with patch.object(versions, "answer_write", wraps=versions.answer_write, side_effect=with_concurrent_write):
+        write(coordinator, shard.database, point("1"))
+    assert len(merges) == 1
+
+
+@pytest.mark.long
 def test_coordinators_that_take_turns_rarely_send_twice_and_owners_rarely_sync(site):
     shard = site.create_shard(replicas=1)
     (owner,), (ahead, right) = shard.owners, shard.others

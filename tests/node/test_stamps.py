@@ -242,7 +242,7 @@ def test_only_versions_that_are_in_the_order_of_their_calls_share_a_sequence():
 def test_the_first_complete_answer_of_an_owner_counts():
     stamped = ShardStamp(0, NOW, Stamp(NOW))
     for version, is_complete in [(1, False), (2, True), (3, True), (4, False)]:
-        stamped.note_answer(1, GreatestVersion(version, is_complete=is_complete))
+        stamped.note_answer(SimpleNamespace(node_id=1), GreatestVersion(version, is_complete=is_complete))
     assert stamped.answers == {1: GreatestVersion(2)}
 
 

@@ -187,7 +187,8 @@ class BatchRouter(AsyncRouter[RoutedRows]):
         """Returns the version that the rows must exceed."""
         (versions, stamps, deadline), shard_id, search = this_try, route.shard.id, self._search
         if shard_id not in versions.found:
-            versions.found[shard_id] = await search.find_in_shard(shard_id, stamps[shard_id].answers, deadline)
+            answers = await search.confirm_answers(stamps[shard_id], deadline)
+            versions.found[shard_id] = await search.find_in_shard(shard_id, answers, deadline)
         truncated = search.list_truncated(route.group, parts)
         of_truncated = await run_all(search.find_in_truncated(other, deadline) for other in truncated)
         # An earlier route may have left these rows on an owner of a truncated shard, where they would hide later ones.
@@ -217,7 +218,7 @@ class BatchRouter(AsyncRouter[RoutedRows]):
             versions.raise_above(shard_id, greatest)
             raise _DeletedBefore(refusal.message) from refusal
         self._times.learn(shard_id, answer)
-        stamped.note_answer(to.node_id, answer)
+        stamped.note_answer(to, answer)
 
     @asynccontextmanager
     async def _take_slot(self, to: Destination) -> AsyncIterator[None]:

@@ -15,7 +15,8 @@ from etcdmeta.model.moves import find_live_shard
 from etcdmeta.model.names import name_nodes
 from etcdmeta.model.snapshot import Snapshot
 from etcdmeta.node.asking.routed_rows import RoutedRows
-from etcdmeta.node.data.stamps import GreatestVersion
+from etcdmeta.node.asking.versions import ShardStamp
+from etcdmeta.node.data.stamps import RULE_UNKNOWN, GreatestVersion, Stamp
 from etcdmeta.node.owner.row_gate import TicketUse
 from etcdmeta.node.wire.version_peers import VersionPeers
 from etcdmeta.replication.tickets import Destination, find_count_revision, make_destination
@@ -34,6 +35,19 @@ class VersionSearch:
         self._timeout = timeout
         self._of_truncated: dict[int, tuple[object, int]] = {}
         """By the id of the shard: the truncation for which its greatest version is final, and that version."""
+
+    async def confirm_answers(self, stamped: ShardStamp, deadline: float) -> Mapping[int, GreatestVersion]:
+        """Asks the owners again whose answers would cost a second stamp.
+
+        A request that was long on its way seems younger than it is, so its answer may count a concurrent write.
+        """
+        answers = stamped.answers
+        if not (too_high := [stamped.owners[i] for i, answer in answers.items() if answer.version >= stamped.first]):
+            return answers
+        again, _ = await self._ask_all(too_high, TicketUse.WRITE, deadline, stamped.stamp)
+        # An owner may know stamps, and still not this question.
+        better = {i: answer for i, answer in again.items() if answer.is_complete and answer is not RULE_UNKNOWN}
+        return answers | {i: answer for i, answer in better.items() if answer.version < answers[i].version}
 
     async def find_in_shard(self, shard_id: int, answers: Mapping[int, GreatestVersion], deadline: float) -> int:
         """Returns the greatest of the answers, by node id. If none is complete, it asks whom a pull would ask."""
@@ -80,7 +94,7 @@ class VersionSearch:
         return greatest
 
     async def _ask_all(
-        self, nodes: Sequence[Destination], use: TicketUse, deadline: float
+        self, nodes: Sequence[Destination], use: TicketUse, deadline: float, stamp: Stamp | None = None
     ) -> tuple[dict[int, GreatestVersion], list[str]]:
         """Returns the answers by node id, and why the others are missing."""
         answers: dict[int, GreatestVersion] = {}
@@ -89,7 +103,7 @@ class VersionSearch:
         async def ask(node: Destination) -> None:
             try:
                 async with asyncio.timeout(min(self._timeout, deadline - clock.monotonic())):
-                    answers[node.node_id] = await self._peers.ask(node, use)
+                    answers[node.node_id] = await self._peers.ask(node, use, stamp)
             except EtcdMetaError as error:
                 problems.append(f"node {node.node_id} does not tell it: {error.message}")
             except TimeoutError:

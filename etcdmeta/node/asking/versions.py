@@ -18,6 +18,7 @@ from etcdmeta.node.data.stamps import (
     find_origin,
     find_time,
 )
+from etcdmeta.replication import Destination
 
 MAX_LEAD = 10 * SECOND
 """More than the time can go back among clocks that agree. A larger step is the correction of a wrong clock."""
@@ -97,18 +98,19 @@ class ShardTimes:
 class ShardStamp:
     """For one try in one shard: all owners get the reserved versions plus ``shift``, the least of which is ``first``.
 
-    ``answers``: by the id of the node.
+    ``answers``, and the ``owners`` that have given them: by the id of the node.
     """
 
     shift: int
     first: int
     stamp: Stamp
     answers: dict[int, GreatestVersion] = field(default_factory=dict)
+    owners: dict[int, Destination] = field(default_factory=dict)
 
-    def note_answer(self, node_id: int, answer: GreatestVersion) -> None:
+    def note_answer(self, owner: Destination, answer: GreatestVersion) -> None:
         """Keeps the first complete one. The answer to a repeated send may count later writes."""
-        if (earlier := self.answers.get(node_id)) is None or not earlier.is_complete:
-            self.answers[node_id] = answer
+        if (earlier := self.answers.get(owner.node_id)) is None or not earlier.is_complete:
+            self.answers[owner.node_id], self.owners[owner.node_id] = answer, owner
 
 
 class WriteVersions:
