@@ -145,7 +145,7 @@ def check_overwrite(node, database):
 def post_row(node, ticket, stamp, version):
     """Does what a coordinator does for one owner. Returns the status and the reason."""
     body = json.dumps([[NOW + 1, "cpu,host=a", "load", version, "posted"]])
-    response, _ = node.request("POST", f"/shard/write?ticket={ticket}&stamp={stamp}", body)
+    response, _ = node.request("POST", f"/shard/write?ticket={ticket}", body, {"X-Stamp": str(stamp)})
     return response.status, response.getheader("X-Reason")
 
 
@@ -427,8 +427,9 @@ def test_a_push_brings_the_greatest_version(site, pushed):
         assert post_new_write(having, shard.ticket(having)) == (204, None)
     else:
         version = time.time_ns() + HOUR
-        path = f"/shard/add-tombstones?ticket={shard.ticket(having)}&stamp={version}"
-        assert having.request("POST", path, make_tombstone(Selection(), NOW, NOW + HOUR, version).line)[0].status == 204
+        path = f"/shard/add-tombstones?ticket={shard.ticket(having)}"
+        tombstone = make_tombstone(Selection(), NOW, NOW + HOUR, version).line
+        assert having.request("POST", path, tombstone, {"X-Stamp": str(version)})[0].status == 204
     assert "repaired" in site.do(f"shard verify {shard.id}")
     site.leave_only(shard, lacking)
     check_overwrite(lacking, shard.database)
@@ -652,7 +653,10 @@ def test_an_invalid_stamp_is_refused_and_stores_nothing(site):
     ticket, tombstone = shard.ticket(owner), make_tombstone(Selection(), NOW, NOW + HOUR, 5).line
     for stamp in ("", "soon", "-1", "1.2", MAX_VERSION + 1):
         assert post_row(owner, ticket, stamp, 5) == (400, "INVALID_INPUT")
-        assert owner.request("POST", f"/shard/add-tombstones?ticket={ticket}&stamp={stamp}", tombstone)[0].status == 400
+        response, _ = owner.request(
+            "POST", f"/shard/add-tombstones?ticket={ticket}", tombstone, {"X-Stamp": str(stamp)}
+        )
+        assert response.status == 400
     assert (read(owner, shard.database), list_bounds(owner, shard)) == ([], [])
     assert post_row(owner, ticket, 5, 5) == (204, None)
 

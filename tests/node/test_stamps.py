@@ -4,7 +4,6 @@ import asyncio
 import itertools
 from types import SimpleNamespace
 from unittest.mock import Mock
-from urllib.parse import parse_qsl
 
 import pytest
 
@@ -254,7 +253,7 @@ def test_a_clock_at_the_end_of_time_leaves_room_for_later_versions():
 
 
 def send(stamp):
-    return encoding.decode_stamp(dict(parse_qsl(encoding.encode_stamp(stamp))))
+    return encoding.decode_stamp(encoding.encode_stamp(stamp))
 
 
 @pytest.mark.parametrize("stamp", [None, Stamp(0), Stamp(MAX_VERSION)])
@@ -290,7 +289,7 @@ def test_the_age_of_a_stamp_counts_for_a_little_less_because_counters_differ(sle
 )
 def test_an_invalid_stamp_is_refused(text):
     with pytest.raises(errors.InvalidInput, match="invalid stamp") as raised:
-        encoding.decode_stamp({"stamp": text})
+        encoding.decode_stamp({"X-Stamp": text})
     assert len(raised.value.message) < 200
 
 

@@ -62,11 +62,11 @@ class Node(DatabaseNode):
         super().__init__(config, storage, **options)
         self.storage = storage
 
-    def request(self, method, path, body=None):
+    def request(self, method, path, body=None, headers=None):
         """Returns the response and its body."""
         connection = HTTPConnection(self.config.host, timeout=TIMEOUT)
         try:
-            connection.request(method, path, body)
+            connection.request(method, path, body, headers or {})
             response = connection.getresponse()
             return response, response.read()
         finally:

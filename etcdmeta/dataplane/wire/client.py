@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ssl
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, suppress
 from functools import lru_cache
 from http import HTTPStatus
@@ -113,13 +113,14 @@ class PeerClient(ABC):
         path: str,
         *,
         query: str = "",
+        headers: Mapping[str, str] | None = None,
         body: bytes | None = None,
         body_type: str = JSON_TYPE,
         on_progress: OnProgress | None = None,
     ) -> AsyncIterator[ClientResponse]:
         """Raises what `remote_error` returns, also in the block. With ``on_progress``, it has no timeout."""
         url, tls = self._address(to.host, f"{path}?ticket={to.ticket}{query}")
-        headers = {"Accept": self.ACCEPT, **self._prove(to.host)}
+        headers = {"Accept": self.ACCEPT, **self._prove(to.host), **(headers or {})}
         if body is not None:
             headers["Content-Type"] = body_type
         good_statuses = {HTTPStatus.OK, HTTPStatus.NO_CONTENT}

@@ -77,8 +77,11 @@ class DeletionPeers:
                 await await_own_result(reports, on_progress or ignore_progress)
             return
         path, body = encoding.ADD_TOMBSTONES_PATH, encode_tombstones(tombstones)
-        query = encoding.encode_stamp(Stamp(greatest)) + (f"&{encoding.MORE_FOLLOW}=1" if more_follow else "")
-        async with self._client.request("POST", to, path, query=query, body=body, on_progress=on_progress) as response:
+        query = f"&{encoding.MORE_FOLLOW}=1" if more_follow else ""
+        headers = encoding.encode_stamp(Stamp(greatest))
+        async with self._client.request(
+            "POST", to, path, query=query, headers=headers, body=body, on_progress=on_progress
+        ) as response:
             await await_result(to, response, on_progress or ignore_progress)
 
     async def list_tombstones(self, owner: Destination, use: TicketUse) -> list[Tombstone]:

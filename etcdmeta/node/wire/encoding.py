@@ -62,6 +62,8 @@ HAS_TOMBSTONES_QUERY = f"&{HAS_TOMBSTONES}=1"
 MORE_FOLLOW = "more_follow"
 """A parameter of added tombstones: the asker may add others before it waits for the erasure."""
 GREATEST_PATH = "/shard/greatest-version"
+STAMP_HEADER = "X-Stamp"
+"""As a parameter, it would keep both ends from reusing the parsed URL."""
 GREATEST_HEADER = "X-Greatest-Version"
 """In the answer to that path, and to a write whose stamp has an age."""
 COLUMNS_TYPE = "application/vnd.etcdmeta.columns"
@@ -167,19 +169,19 @@ def decode_ranges(body: bytes, comparison: Comparison) -> list[int]:
     return indexes
 
 
-def encode_stamp(stamp: Stamp | None) -> str:
-    """Returns a parameter for the query of a request that is about to be sent."""
+def encode_stamp(stamp: Stamp | None) -> dict[str, str]:
+    """Returns the headers for a request that is about to be sent."""
     if stamp is None:
-        return ""
+        return {}
     if stamp.moment is None:
-        return f"&stamp={stamp.greatest}"
+        return {STAMP_HEADER: str(stamp.greatest)}
     time, age = max(0, find_time(stamp.origin)), clock.counter() - stamp.moment
-    return f"&stamp={stamp.greatest}.{time}.{age}.{stamp.sequence}"
+    return {STAMP_HEADER: f"{stamp.greatest}.{time}.{age}.{stamp.sequence}"}
 
 
-def decode_stamp(query: Mapping[str, str]) -> Stamp | None:
+def decode_stamp(headers: Mapping[str, str]) -> Stamp | None:
     """Call it as soon as the request has arrived. Raises `InvalidInput`."""
-    if (text := query.get("stamp")) is None:
+    if (text := headers.get(STAMP_HEADER)) is None:
         return None
     match = _STAMP.fullmatch(text)
     if match is None or max(int(match[1]), int(match[2] or 0)) > MAX_VERSION:

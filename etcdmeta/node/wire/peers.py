@@ -108,9 +108,9 @@ class Peers:
     async def _post(
         self, to: Destination, on_progress: OnProgress | None, stamp: Stamp | None, body: bytes, body_type: str
     ) -> GreatestVersion:
-        path, query = encoding.WRITE_PATH, encoding.encode_stamp(stamp)
+        path, headers = encoding.WRITE_PATH, encoding.encode_stamp(stamp)
         async with self.client.request(
-            "POST", to, path, query=query, body=body, body_type=body_type, on_progress=on_progress
+            "POST", to, path, headers=headers, body=body, body_type=body_type, on_progress=on_progress
         ) as response:
             self.known.note_write(has_columns=response.headers.get(encoding.KEEPS_HEADER) == encoding.KEEPS_COLUMNS)
             await await_result(to, response, on_progress or ignore_progress)

@@ -79,14 +79,14 @@ class NodeServer(NodePort[GuardedShards]):
         response.headers[encoding.KEEPS_HEADER] = encoding.KEEPS_COLUMNS if has_columns else encoding.KEEPS_ROWS
 
     async def _write(self, request: web.Request) -> web.StreamResponse:
-        if (stamp := encoding.decode_stamp(request.query)) is not None:
+        if (stamp := encoding.decode_stamp(request.headers)) is not None:
             request[_STAMP] = stamp
         decode = row_arrow.decode_batch if request.content_type == encoding.COLUMNS_TYPE else row_json.decode_rows
         writes = (await self._wait_for_shards()).writes
         return await receive_write(request, writes, lambda body: StampedRows(decode(body), stamp))
 
     async def _tell_greatest_version(self, request: web.Request) -> web.StreamResponse:
-        stamp = encoding.decode_stamp(request.query)
+        stamp = encoding.decode_stamp(request.headers)
         shards = await self._wait_for_shards()
         answer = await shards.versions.answer_question(get_ticket(request), _get_ticket_use(request), stamp)
         headers = {encoding.GREATEST_HEADER: encoding.encode_greatest(answer)}
@@ -162,7 +162,7 @@ class NodeServer(NodePort[GuardedShards]):
         return await stream_answer(request, answering, questions.encode_answer)
 
     async def _add_tombstones(self, request: web.Request) -> web.StreamResponse:
-        stamp = encoding.decode_stamp(request.query) or Stamp(0)
+        stamp = encoding.decode_stamp(request.headers) or Stamp(0)
         tombstones = await run_in_thread(decode_tombstones, await read_body(request))
         shards = await self._wait_for_shards()
         more_follow = encoding.MORE_FOLLOW in request.query

@@ -24,9 +24,9 @@ class VersionPeers:
         if owner.node_id == self._node_id:
             with as_remote_errors():
                 return await self._own.answer_question(owner.ticket, use, stamp)
-        query = f"&use={use}{encoding.encode_stamp(stamp)}"
+        path, headers = encoding.GREATEST_PATH, encoding.encode_stamp(stamp)
         try:
-            async with self._client.request("GET", owner, encoding.GREATEST_PATH, query=query) as response:
+            async with self._client.request("GET", owner, path, query=f"&use={use}", headers=headers) as response:
                 return encoding.decode_greatest(owner.host, response.headers)
         except PathUnknown:
             return RULE_UNKNOWN

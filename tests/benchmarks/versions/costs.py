@@ -68,7 +68,7 @@ def _make_bodies(lines: int, scale: Scale, times: Iterator[int]) -> list[bytes]:
     def make_line(host: int) -> str:
         return f"cpu,host=h{host % 100} {','.join(f'{field}={random.random():.4f}' for field in 'abcde')} {next(times)}"
 
-    writes = scale.operations if lines == _SMALL else max(1, scale.operations // 20)
+    writes = max(1, scale.operations // (4 if lines == _SMALL else 20))
     return ["\n".join(map(make_line, range(lines))).encode() for _ in range(writes)]
 
 
