@@ -142,14 +142,6 @@ class BatchRouter(AsyncRouter[RoutedRows]):
     async def _try(self, write: Write[RoutedRows], this_try: _Try, failures: list[_Failure]) -> list[RoutedRows]:
         """Adds to the ``failures``, and returns the parts that need greater versions."""
         too_low: list[RoutedRows] = []
-
-        async def judge(route: Route, parts: list[RoutedRows]) -> None:
-            try:
-                if await self._are_too_low(route, parts, this_try):
-                    too_low.extend(parts)
-            except EtcdMetaError as error:
-                failures.append((parts, error))
-
         _TRY.set(this_try)
         try:
             await self._run_rounds(write)
@@ -159,7 +151,12 @@ class BatchRouter(AsyncRouter[RoutedRows]):
                     too_low.extend(parts)
                 else:
                     failures.append((parts, cause))
-        await run_all(judge(route, parts) for route, parts in write.list_stored())
+        for route, parts in write.list_stored():  # Hardly any has to wait, and a task for each would cost much.
+            try:
+                if await self._are_too_low(route, parts, this_try):
+                    too_low.extend(parts)
+            except EtcdMetaError as error:
+                failures.append((parts, error))
         return too_low
 
     async def _are_too_low(self, route: Route, parts: list[RoutedRows], this_try: _Try) -> bool:
@@ -189,7 +186,8 @@ class BatchRouter(AsyncRouter[RoutedRows]):
         if shard_id not in versions.found:
             answers = await search.confirm_answers(stamps[shard_id], deadline)
             versions.found[shard_id] = await search.find_in_shard(shard_id, answers, deadline)
-        truncated = search.list_truncated(route.group, parts)
+        if not (truncated := search.list_truncated(route.group, parts)):
+            return versions.found[shard_id]
         of_truncated = await run_all(search.find_in_truncated(other, deadline) for other in truncated)
         # An earlier route may have left these rows on an owner of a truncated shard, where they would hide later ones.
         return max([versions.found[shard_id], *of_truncated, *map(versions.find_below, truncated)])

@@ -33,6 +33,9 @@ class VersionSearch:
         self._store = store
         self._peers = peers
         self._timeout = timeout
+        self._listed_for: Snapshot | None = None
+        self._truncated: dict[int, list[ShardGroup]] = {}
+        """By the id of a group, those of its policy in that snapshot."""
         self._of_truncated: dict[int, tuple[object, int]] = {}
         """By the id of the shard: the truncation for which its greatest version is final, and that version."""
 
@@ -64,7 +67,12 @@ class VersionSearch:
     def list_truncated(self, own: ShardGroup, parts: Sequence[RoutedRows]) -> set[int]:
         """Returns the ids of the shards of other groups that may have keys of these rows."""
         snapshot, shard_ids = self._store.latest(), set[int]()
-        for group in snapshot.policy_of(own).truncated_groups() if snapshot.find_group(own.id) else ():
+        if snapshot is not self._listed_for:
+            self._listed_for, self._truncated = snapshot, {}
+        if (groups := self._truncated.get(own.id)) is None:
+            is_known = snapshot.find_group(own.id) is not None
+            groups = self._truncated[own.id] = list(snapshot.policy_of(own).truncated_groups()) if is_known else []
+        for group in groups:
             for part in parts:
                 if group.id != own.id and group.effective_end <= part.last_time and part.time < group.end:
                     indexes = part.find_remainders(group.shard_count).unique().to_pylist()

@@ -32,7 +32,7 @@ class GuardedVersions:
             if stamp is not None and (answer := self.answer_write(ticket, stamp)) is not None:
                 return answer
             answer = self._answer(ticket, self._versions.find(shard_id))
-        if use is TicketUse.WRITE and self._gate.find_truncation(shard_id) is not None:
+        if use is TicketUse.WRITE and self._gate.find_truncation(ticket) is not None:
             await self._gate.keep_present_metadata()
         return answer
 
@@ -41,7 +41,7 @@ class GuardedVersions:
 
     def require_uncut(self, ticket: Ticket, rows: Batch) -> None:
         """Raises `StaleRoute` for new rows that belong to a successor. This shard does not know the versions there."""
-        cut = self._gate.find_truncation(ticket.shard_id)
+        cut = self._gate.find_truncation(ticket)
         if cut is not None and rows and time_range(rows)[1] >= cut:
             raise StaleRoute(
                 f"the group of shard {ticket.shard_id} was truncated before the time of these points",
