@@ -80,7 +80,7 @@ class ShardTimes:
         self._next_sweep = 0.0
 
     def learn(self, shard_id: int, answer: GreatestVersion) -> None:
-        """A greatest version may be a bound, so it shows only that the time is not much earlier."""
+        """Advances the shard's time to that of an answer. Its version may be a bound, and so counts for 2 s less."""
         if (now := clock.monotonic()) >= self._next_sweep:
             self._origins = {used: self._origins[used] for used in self._used}
             self._used, self._next_sweep = set(), now + MEMORY_SECONDS
@@ -114,7 +114,7 @@ class ShardStamp:
 
 
 class WriteVersions:
-    """The automatic versions of one write in each shard. They never sink, so its later points win.
+    """The automatic versions of one write in each shard. They never decrease, so its later points win.
 
     ``found``: by the id of the shard, its greatest version at the beginning of the write. Any greater one is of a
     concurrent write, so nothing is sent again for that.
@@ -139,6 +139,6 @@ class WriteVersions:
         return self._reservation.versions.start + self._shifts.get(shard_id, 0) - 1
 
     def raise_above(self, shard_id: int, version: int) -> None:
-        """For the next stamps."""
+        """Makes the write's next stamps in this shard greater than the version."""
         self._times.learn(shard_id, GreatestVersion(version))
         self._shifts[shard_id] = max(version + 1 - self._reservation.versions.start, self._shifts.get(shard_id, 0))

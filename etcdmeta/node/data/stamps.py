@@ -13,7 +13,7 @@ BOUND_LEAD: Final = 2 * SECOND
 After a restart the bound is the greatest version. A longer lead would keep new versions ahead of the clocks.
 """
 MAX_VERSION: Final = 9_200_000_000 * SECOND
-"""Of automatic ones. It is in the year 2261, and leaves room within 64 bits."""
+"""The limit for automatic versions. It is in the year 2261, and leaves room within 64 bits."""
 LATEST_CLOCK: Final = 8_000_000_000 * SECOND
 """A later clock counts as this one, so that a shard's versions can go on growing for decades."""
 MEMORY_SECONDS: Final = 600.0
@@ -50,7 +50,7 @@ RULE_UNKNOWN: Final = GreatestVersion(0)
 
 
 def find_origin(now: int) -> int:
-    """Returns what a clock that shows this time has shown when the monotonic clock was 0."""
+    """Returns the *origin* of a clock that shows this time now: its time minus that of the monotonic clock."""
     return now - int(clock.monotonic() * SECOND)
 
 

@@ -47,7 +47,7 @@ class GuardedDeletions:
         self._shards = shards
 
     async def add_tombstones(self, ticket: Ticket, tombstones: Sequence[Tombstone], greatest: int = 0) -> None:
-        """``greatest``: see `Stamp`."""
+        """Counts ``greatest`` as an automatic version of the shard, and then stores the tombstones."""
         async with self._gate.admit(ticket) as shard_id:
             await self._shards.versions.count(shard_id, greatest)
             await self._shards.deletions.add(shard_id, tombstones)
